@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeVar
 
 from garbagetruck.base.units import NS_PER_MS
 
@@ -202,7 +201,6 @@ class Finding:
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
 KINDS: dict[type, str] = {StatusSample: "sight", UsageSample: "burden"}
 """The `kind` that history.jsonl shows for these record classes. Other records use their class name in lower case."""
-RecordT = TypeVar("RecordT", bound=Record)
 
 
 @dataclass(slots=True)
@@ -234,7 +232,7 @@ class History:
     def add(self, record: Record) -> None:
         self.records.append(record)
 
-    def records_of(self, kind: type[RecordT]) -> Iterator[RecordT]:
+    def records_of[RecordT: Record](self, kind: type[RecordT]) -> Iterator[RecordT]:
         """Return the records of one kind."""
         return (record for record in self.records if isinstance(record, kind))
 

@@ -14,12 +14,11 @@ from contextlib import contextmanager
 from enum import Enum
 from importlib import import_module
 from itertools import pairwise
-from typing import Annotated, Any
+from typing import Annotated, Any, override
 
 import typer
 from typer.core import TyperGroup, TyperOption
 from typer.models import CommandInfo
-from typing_extensions import override
 
 from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX

@@ -10,11 +10,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, override
 from urllib.parse import unquote
 
 import typer
-from typing_extensions import override
 
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.plurals import counted
@@ -34,8 +33,6 @@ from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.records.overview import Grant
 from garbagetruck.client.temporary.places import lock_logger, split_into_root_and_path
 from garbagetruck.v1.temporary_pb2 import Place
-
-T = TypeVar("T")
 
 
 class Notes(logging.Handler):
@@ -60,7 +57,7 @@ PAGE_ITEMS_MAX = 1_000
 """The maximum number of items that the API returns in one page."""
 
 
-def run_with_client(
+def run_with_client[T](
     invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False, locates: bool = True
 ) -> T:
     """Run `work` with a connected client, and return its result. If it fails, print the error and exit.
@@ -263,7 +260,7 @@ def _token_source(invocation: Invocation) -> Path | str:
 # -- Lists -------------------------------------------------------------------------------------------------------------
 
 
-def print_listing(
+def print_listing[T](
     invocation: Invocation,
     key: str,
     listing: Callable[[Truck, int], Listing[T]],
@@ -291,7 +288,7 @@ def print_listing(
     return fields
 
 
-def fetch_rows(
+def fetch_rows[T](
     invocation: Invocation, listing: Callable[[Truck, int], Listing[T]], shape: Callable[[T], Fields]
 ) -> tuple[list[Fields], str]:
     """Return the rows that the paging flags select, and the next page's token.
@@ -302,7 +299,7 @@ def fetch_rows(
     return rows, _read_pages(invocation, listing, lambda items: rows.extend(map(shape, items))).next_page_token
 
 
-def _read_pages(
+def _read_pages[T](
     invocation: Invocation, listing: Callable[[Truck, int], Listing[T]], on_items: Callable[[list[T]], None]
 ) -> Page[T]:
     """Read pages up to the row limit, pass their items to `on_items`, and return the last page.
@@ -330,7 +327,7 @@ def _read_pages(
     return run_with_client(invocation, read_until_limit)
 
 
-def list_across_namespaces(
+def list_across_namespaces[T](
     invocation: Invocation, listing: Callable[[Truck, int], Listing[T]]
 ) -> Callable[[Truck, int], Listing[T]]:
     """Wrap `listing` so that with -A it lists every visible namespace in turn.

@@ -65,5 +65,5 @@ def _try_write_stdout(text: str) -> bool:
     data = text.encode()
     try:
         return os.write(sys.stdout.fileno(), data) == len(data)
-    except (OSError, AttributeError):  # `sys.stdout` is None if stdout is closed
+    except OSError, AttributeError:  # `sys.stdout` is None if stdout is closed
         return False

@@ -12,12 +12,10 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.connection.portal import SyncMethod, make_sync_method
-
-P = ParamSpec("P")
 
 WAKE_S_MAX = 0.25
 """How often the waiting thread wakes up to notice Ctrl-C on Windows, or a signal that another thread received."""
@@ -27,7 +25,9 @@ class _Terminated(BaseException):
     """Raised in the main thread when the process receives SIGTERM."""
 
 
-def make_blocking_until_signal(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
+def make_blocking_until_signal[**P](
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]],
+) -> SyncMethod[P, None]:
     """Wrap an asynchronous method in a synchronous one that blocks until it ends, or until Ctrl-C or SIGTERM."""
     return make_sync_method(method, lambda _, coroutine: _run_until_interrupted(coroutine))
 

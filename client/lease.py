@@ -9,8 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection.caller import hide_attributes
@@ -174,7 +173,7 @@ class Lost:
         finally:
             del self._waiters[event]
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         return self.wait().__await__()
 
 

@@ -19,9 +19,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.calls.keeps import Kept, Key

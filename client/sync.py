@@ -12,9 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, Literal, Self, TypeVar, overload
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Literal, Self, overload, override
 
 from garbagetruck.client.calls.leases import One
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
@@ -42,9 +40,6 @@ from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.session import Session
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World
-
-T = TypeVar("T")
-S = TypeVar("S")
 
 SyncMany = list[str] | list["SyncLease"] | list[One] | tuple[One, ...]
 """Several leases, given as lease objects or as ids."""
@@ -116,7 +111,7 @@ class SyncLease(HeldLease):
         return repr(self.wrapped)
 
 
-class SyncListing(ShortTracebacks, Generic[T, S]):
+class SyncListing[T, S](ShortTracebacks):
     """The result of a list call. Iterating over it fetches all pages, one at a time. `page` fetches a single page."""
 
     def __init__(self, portal: Portal, listing: Listing[T], wrap: Callable[[Portal, T], S]) -> None:
@@ -153,11 +148,11 @@ def _wrap_lease_listing(portal: Portal, listing: Listing[Lease]) -> SyncListing[
     return SyncListing(portal, listing, _wrap_lease)
 
 
-def _wrap_record_listing(portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
+def _wrap_record_listing[T](portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
     return SyncListing(portal, listing, _return_unchanged)
 
 
-def _return_unchanged(_portal: Portal, item: T) -> T:
+def _return_unchanged[T](_portal: Portal, item: T) -> T:
     """Return `item` unchanged. This is the converter for results that need no synchronous wrapper."""
     return item
 

@@ -8,9 +8,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from types import TracebackType
-from typing import Self
-
-from typing_extensions import override
+from typing import Self, override
 
 from garbagetruck.base.variables import read_flag, read_variable
 from garbagetruck.client.calls.leases import Leases
@@ -134,7 +132,7 @@ class Truck(Leases, TemporaryCalls, Openable):
     def _borrow(self, block: BlockState) -> Leasing:
         return self.leasing
 
-    def in_namespace(self, name: str) -> "Truck":
+    def in_namespace(self, name: str) -> Truck:
         """Return a client for another namespace, which shares this client's connection.
 
         The new client works for as long as this client is open. Do not open or close it.
@@ -461,7 +459,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         resource: str = "",
         types: Collection[str] = (),
         patience: float = WATCH_PATIENCE_S_DEFAULT,
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """Yield the cluster's events as they happen, until you stop iterating.
 
         After a lost connection, the watch resumes where it stopped. From the first response on, it never repeats an

@@ -19,8 +19,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.hosts import get_holder_hostname
 from garbagetruck.base.platforms import CLOCK_BOOTTIME, IS_LINUX
@@ -117,7 +116,7 @@ def default_holder_name() -> str:
 def _user_name() -> str:
     try:
         return str(import_module("pwd").getpwuid(os.getuid()).pw_name)
-    except (ImportError, AttributeError):  # Windows has neither `pwd` nor `os.getuid`
+    except ImportError, AttributeError:  # Windows has neither `pwd` nor `os.getuid`
         return getpass.getuser()
     except KeyError:
         return str(os.getuid())

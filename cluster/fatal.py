@@ -8,7 +8,7 @@ do. It must not contain a secret. Only the text of an underlying error may conta
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from garbagetruck.cluster.config.settings import SkippedEntry
@@ -67,8 +67,6 @@ class CopyServed(Exception):
         )
 
 
-ResultT = TypeVar("ResultT")
-
 OnFatal = Callable[[BaseException], None]
 """A callback that promptly exits the process with a failure status."""
 
@@ -100,7 +98,7 @@ class Tasks:
         """Run the coroutine as a background task whose result nobody awaits."""
         _ = self.create(coroutine, name)
 
-    def create(self, coroutine: Coroutine[Any, Any, ResultT], name: str) -> asyncio.Task[ResultT]:
+    def create[ResultT](self, coroutine: Coroutine[Any, Any, ResultT], name: str) -> asyncio.Task[ResultT]:
         """Run the coroutine as a background task, and return the task so that the caller can await its result."""
         task = asyncio.create_task(coroutine, name=name)
         self._running[task] = None

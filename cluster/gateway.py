@@ -341,14 +341,14 @@ class SnapshotSource(Protocol):
         """Return all complete snapshots in the storage."""
         ...
 
-    def save(self) -> AsyncGenerator[bytes, None]:
+    def save(self) -> AsyncGenerator[bytes]:
         """Take a snapshot of this node, and yield the file in chunks of at most 1 MiB. This needs no backup storage.
 
         Raises `SnapshotNotTaken` or `Overloaded`.
         """
         ...
 
-    def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
+    def verify(self, snapshot_id: str) -> AsyncGenerator[Verified]:
         """Read a stored snapshot up to its end or its first damage, and yield progress reports.
 
         Raises `UnknownSnapshot`, or `Overloaded` while other snapshots are being read.

@@ -31,11 +31,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO, ParamSpec, TypeVar
+from typing import Any, BinaryIO, override
 from zlib import crc32
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.files import UNFINISHED, list_folder, path_exists, replace_file, sync_folder
 from garbagetruck.storage import rules
@@ -73,8 +72,6 @@ RECORD_BYTES_MAX = 16 * 1024 * 1024
 _MAGIC = b"\xf3GTsto1\n"
 _CRC_BYTES = 4
 
-RecordT = TypeVar("RecordT")
-
 
 def write_record(path: Path, record: object) -> None:
     """Atomically replace the record file at `path`. A crash may leave a temporary `UNFINISHED` file beside it."""
@@ -82,7 +79,7 @@ def write_record(path: Path, record: object) -> None:
     replace_file(path, _MAGIC + body + crc32(body).to_bytes(_CRC_BYTES, "little"), shared_folder=True)
 
 
-def read_record(path: Path, kind: type[RecordT]) -> RecordT | None:
+def read_record[RecordT](path: Path, kind: type[RecordT]) -> RecordT | None:
     """Read and decode the record at `path`, or return None if the file does not exist. Raises StorageDamaged."""
     try:
         with path.open("rb") as file:
@@ -102,9 +99,6 @@ def read_record(path: Path, kind: type[RecordT]) -> RecordT | None:
 
 PREFIX = "cluster-"
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class ClusterFolder:
     """Gives access to one cluster's folder. Blocking calls run on `executor`, which may have any number of threads."""
@@ -114,7 +108,7 @@ class ClusterFolder:
         self.snapshots = folder / "snapshots"
         self._executor = executor
 
-    async def run(self, action: str, job: Callable[[], R], *, lock: bool = False) -> R:
+    async def run[R](self, action: str, job: Callable[[], R], *, lock: bool = False) -> R:
         """Run a blocking job on the executor, under the folder's lock if `lock` is set.
 
         Raises StorageFailed. If an OSError caused it, its message starts with `action`. If the call is cancelled, the
@@ -131,10 +125,10 @@ class ClusterFolder:
     def archive_folder(self, incarnation: int) -> Path:
         return self.folder / "archive" / f"{incarnation:020d}"
 
-    def read_head(self, incarnation: int) -> "Head":
+    def read_head(self, incarnation: int) -> Head:
         return read_record(self.archive_folder(incarnation) / "head", Head) or Head()
 
-    def read_all_archive_heads(self) -> dict[int, "Head"]:
+    def read_all_archive_heads(self) -> dict[int, Head]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
         return {number: self.read_head(number) for number in numbers}
 
@@ -157,7 +151,7 @@ class ClusterFolder:
         )
 
 
-def _run_on_executor(
+def _run_on_executor[**P, R](
     action: str, *, lock: bool = False
 ) -> Callable[[Callable[P, R]], Callable[P, Coroutine[Any, Any, R]]]:
     """Turn a blocking method into a coroutine that runs it through `self.cluster.run`."""

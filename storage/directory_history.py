@@ -28,10 +28,9 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.base.units import DAY_MS
@@ -63,7 +62,6 @@ HEAD = "head.json"
 SUFFIX = ".jsonl"
 FILE_CHANGED = "the file of this day was changed or deleted"
 
-R = TypeVar("R")
 Moment = Annotated[dt.datetime, msgspec.Meta(tz=True)]
 
 
@@ -166,7 +164,7 @@ class DirectoryHistory(HistoryStorage):
 
         return await self._run_on_thread(self._writing, "expiring the history in", delete_old_files)
 
-    async def _run_on_thread(self, executor: Executor, action: str, job: Callable[[], R]) -> R:
+    async def _run_on_thread[R](self, executor: Executor, action: str, job: Callable[[], R]) -> R:
         with translate_os_errors(action, self._folder):
             return await asyncio.get_running_loop().run_in_executor(executor, job)
 

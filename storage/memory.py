@@ -8,8 +8,7 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.storage import history, rules
 from garbagetruck.storage.errors import (

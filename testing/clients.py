@@ -9,10 +9,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, override
 from weakref import WeakSet
-
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import HeldLeases

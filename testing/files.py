@@ -8,9 +8,7 @@ import secrets
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.base.files import path_exists, path_is_file, path_is_folder, path_is_link
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot

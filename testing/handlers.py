@@ -4,11 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, override
 from urllib.parse import quote
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.object_stores import OBJECT_STORES, ObjectStore
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot

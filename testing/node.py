@@ -10,10 +10,9 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, override
 
 from google.protobuf.message import Message
-from typing_extensions import override
 
 from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.access.grants import Grant
@@ -41,8 +40,6 @@ from garbagetruck.testing.skipping import Skip, SkippingClock, SkippingMachine, 
 from garbagetruck.testing.temporary import Folders
 from garbagetruck.testing.throwaway import NoNetwork, UnsyncedDisk
 from garbagetruck.v1 import worker_pb2
-
-ResultT = TypeVar("ResultT")
 
 NODE_ID = "test"
 SETTINGS = {
@@ -248,5 +245,5 @@ class _AnyWorker(WorkerCalls):
         return await self._calls.call(request, grant, timeout_s=timeout_s)
 
 
-def _run_blocking(call: Callable[[], ResultT], /) -> "asyncio.Future[ResultT]":
+def _run_blocking[ResultT](call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
     return asyncio.get_running_loop().run_in_executor(None, call)

@@ -105,7 +105,7 @@ class Rows:
                 for each in entries
                 if each.age_ms > age_ms_max or not self._may_have_file(each.value, database.declaration, files)
             ]
-        except (RowsUnavailable, RowsUnknownError):
+        except RowsUnavailable, RowsUnknownError:
             return ()  # the migration may be still to come
 
     def _may_have_file(self, value: str, declaration: Declaration, files: DroppedFiles) -> bool:

@@ -76,7 +76,7 @@ class Server:
         try:
             while True:
                 loop.call_soon_threadsafe(self._received.put_nowait, self._pipe.receive())
-        except (EOFError, OSError, UnpicklingError):
+        except EOFError, OSError, UnpicklingError:
             self.exit_process()
 
     async def _serve(self, request: messages.Request) -> None:

@@ -10,9 +10,9 @@
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place

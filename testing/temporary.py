@@ -9,8 +9,7 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces

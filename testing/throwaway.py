@@ -2,8 +2,7 @@
 
 import os
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.raft.disk import DiskFile, RealDisk
 from garbagetruck.cluster.raft.network import LinkOwner, Network

@@ -147,7 +147,7 @@ def run_once(part: Part) -> tuple[int, str]:
     return code, said
 
 
-def end(process: "subprocess.Popen[bytes]") -> None:
+def end(process: subprocess.Popen[bytes]) -> None:
     """Interrupt the process, and kill it if that does not help."""
     process.terminate()
     try:

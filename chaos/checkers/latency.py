@@ -41,7 +41,7 @@ class Latency:
         """True if the span has enough samples, no failures and a low p99, so that it can serve as a baseline."""
         return self.samples >= SAMPLES_MIN and not self.failed and self.p99_ms <= BUSY_MS_MAX
 
-    def is_within_noise_of(self, *baselines: "Latency") -> bool:
+    def is_within_noise_of(self, *baselines: Latency) -> bool:
         """Return True if p50 and p99 are at most twice those of the slowest baseline, plus `NOISE_MS`.
 
         Return False if this span or a baseline has too few samples.

@@ -6,8 +6,7 @@ Such a fault counts as having had an effect once every node reports the change i
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.access import API, SERVICE, Access

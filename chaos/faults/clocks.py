@@ -6,9 +6,9 @@ but keeps the time that it has gained or lost.
 
 from abc import ABC
 from collections.abc import Sequence
+from typing import override
 
 import aiohttp
-from typing_extensions import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.clocks import FOLLOWED, RATE, WALL

@@ -6,8 +6,7 @@ Only the files of a dead node are touched. If the node refuses to start, the sce
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed

@@ -8,9 +8,7 @@ import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes import proc

@@ -1,6 +1,6 @@
 """Disk faults of one node: a full, read-only, failing or slow disk."""
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster

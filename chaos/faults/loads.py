@@ -13,10 +13,9 @@ import time
 from abc import abstractmethod
 from collections import Counter
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 import grpc.aio
-from typing_extensions import override
 
 from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault

@@ -1,8 +1,7 @@
 """Network faults between nodes: partitions, delays, cut connections. Clients can always reach every node."""
 
 from collections.abc import Callable, Sequence
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster

@@ -3,7 +3,7 @@
 These changes are permanent. Only `Upgrade` has a `heal`, which restarts the drained node.
 """
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.processes import Drain

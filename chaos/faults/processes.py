@@ -6,8 +6,7 @@ Except after a wipe, `heal` restarts or resumes the nodes.
 import asyncio
 import signal
 from collections.abc import Sequence
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes import proc

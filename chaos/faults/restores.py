@@ -3,7 +3,7 @@
 The old cluster is not touched. `heal` stops only the restored cluster.
 """
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.databases import DatabaseFault
 from garbagetruck.chaos.processes.cluster import Cluster, fetch_status

@@ -1,6 +1,6 @@
 """Thread faults: one thread of a node stalls until it is healed, while the others run."""
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node

@@ -7,8 +7,7 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster

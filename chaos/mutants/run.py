@@ -78,7 +78,7 @@ async def _run_trial_process(arguments: Sequence[str]) -> Trial:
     try:
         result = json.loads(output.splitlines()[-1])
         return Trial(TrialOutcome(result["fate"]), result["said"])
-    except (IndexError, ValueError, KeyError, TypeError):
+    except IndexError, ValueError, KeyError, TypeError:
         lines = [line.strip() for line in output.splitlines() if line.strip()]
         return Trial(TrialOutcome.UNDECIDED, f"the simulator exited with code {code}: {' / '.join(lines[-3:])}")
 

@@ -106,5 +106,5 @@ async def fetch_http_body(cluster: Cluster, node_id: str, path: str) -> str:
             session.get(url) as answer,
         ):
             return await answer.text()
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return ""

@@ -195,7 +195,7 @@ class Database:
         try:
             lines = (self.folder / "server" / "data" / "postmaster.pid").read_text(encoding="utf-8").splitlines()
             pid = int(lines[0])
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return []
         return [pid, *proc.children(pid)] if is_alive(pid) else []
 

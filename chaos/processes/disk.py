@@ -9,9 +9,7 @@ import errno
 import os
 import time
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.raft.disk import DiskFile, RealDisk

@@ -9,9 +9,7 @@ import asyncio
 from collections import deque
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import cast
-
-from typing_extensions import override
+from typing import cast, override
 
 HELD_BYTES_MAX = 1 << 20
 """How many bytes are held back for one direction of a connection.
@@ -150,7 +148,7 @@ class _Pair:
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: self.listener, host, port)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.cut()
 
     def _close_sockets(self, *, abort: bool) -> None:
@@ -171,7 +169,7 @@ class _Pair:
 class _End(asyncio.Protocol):
     """One socket of a proxied connection. It forwards the data that it reads to the `other` socket."""
 
-    other: "_End"
+    other: _End
 
     def __init__(self, pair: _Pair, direction: Direction) -> None:
         self._pair = pair

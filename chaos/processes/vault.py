@@ -112,7 +112,7 @@ class Vault:
         """Return the pid of the process that last waited at `point` in the cleanup of `key`, or None if none has."""
         try:
             return int(self._waiter_path(point, key).read_text(encoding="utf-8"))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def pass_gate(self, point: Point, key: str) -> None:

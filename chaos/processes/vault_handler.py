@@ -9,9 +9,7 @@ import asyncio
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.chaos.processes.vault import Decision, Point, Vault
 from garbagetruck.cluster.cleanup.registry import ENTRY_POINT_GROUP

@@ -12,11 +12,10 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from unittest import mock
 
 from grpc import aio
-from typing_extensions import override
 
 from garbagetruck.chaos.processes.lifetime import end_with_parent
 from garbagetruck.chaos.processes.orders import Orders

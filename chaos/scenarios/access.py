@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import override
 
 import grpc
 import grpc.aio
-from typing_extensions import override
 
 from garbagetruck.base.units import DAY_S
 from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, get_access_control
@@ -56,7 +56,7 @@ async def grants_broken(stage: Stage) -> None:
             await _check_denied_holders(stage, GrantsWrong(key, value), holders)
 
 
-async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) -> None:
+async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence[_Holder]) -> None:
     """Deny the holders' renewals with a fault. Check that their files stay, and that the denials are recorded.
 
     After the fault is healed, check that the leases with a long TTL are renewed again.

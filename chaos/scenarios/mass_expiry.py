@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import grpc.aio
 
@@ -41,8 +40,6 @@ LEASES_PER_S_MIN = 2_500
 An idle machine does 10 times more.
 """
 LOAD_S = 1.0
-
-AnswerT = TypeVar("AnswerT")
 
 
 @scenario("mass-expiry-leader-dies", covers=(20,), size=LEASES)
@@ -157,7 +154,7 @@ class _Mass:
     def _random_node(self) -> Stubs:
         return self.stage.random.choice(list(self.stage.cluster.apis.values()))
 
-    async def _call_with_retries(self, call: Callable[[Stubs], Awaitable[AnswerT]]) -> AnswerT:
+    async def _call_with_retries[AnswerT](self, call: Callable[[Stubs], Awaitable[AnswerT]]) -> AnswerT:
         """Retry a call at random members until it succeeds. Fail the run after `TRIES_MAX` attempts."""
         failure: grpc.aio.AioRpcError | None = None
         for _ in range(TRIES_MAX):

@@ -48,7 +48,7 @@ class Outline:
     ends_serving: bool = True
     """Whether the cluster still works at the end, so that the run can verify its leases and wait for its cleanups."""
 
-    def __call__(self, play: Play) -> "Scenario":
+    def __call__(self, play: Play) -> Scenario:
         """Create a scenario from a function. The function's docstring becomes the summary."""
         summary = " ".join((inspect.getdoc(play) or "").split())
         assert summary, f"{self.name} needs a docstring, which is used as its summary"

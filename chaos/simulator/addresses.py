@@ -1,6 +1,6 @@
 """The addresses of simulated nodes, which are derived from their names, and their simulated address book."""
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import DATA_DIR

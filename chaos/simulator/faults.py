@@ -5,9 +5,7 @@ This module also records the periods in which no node could reach a majority, fo
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.nodes import node_of

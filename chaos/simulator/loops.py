@@ -12,11 +12,8 @@ import itertools
 import math
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import Any, TypeVarTuple
+from typing import Any, override
 
-from typing_extensions import override
-
-Ts = TypeVarTuple("Ts")
 RESOLUTION_S = 1e-6
 UNWINDINGS_MAX = 8
 """How many times `GeneratorExit` is thrown into a coroutine that keeps awaiting while it is being closed."""
@@ -103,11 +100,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self._monotonic_s()
 
     @override
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return SimulatedFuture(number=next(self._numbers), loop=self)
 
     @override
-    def call_soon(self, callback: Callable[[*Ts], object], *arguments: *Ts, context: Context | None = None) -> Any:
+    def call_soon[*Ts](self, callback: Callable[[*Ts], object], *arguments: *Ts, context: Context | None = None) -> Any:
         handle = Callback(callback, arguments, context)
         self.ready.append(handle)
         if self.is_idle:
@@ -117,7 +114,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     call_soon_threadsafe = call_soon
 
     @override
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *arguments: *Ts, context: Context | None = None
     ) -> Any:
         timer = Callback(callback, arguments, context)
@@ -128,7 +125,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     @override
-    def call_later(
+    def call_later[*Ts](
         self, delay: float, callback: Callable[[*Ts], object], *arguments: *Ts, context: Context | None = None
     ) -> Any:
         return self.call_at(self._monotonic_s() + delay, callback, *arguments, context=context)
@@ -151,7 +148,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 continue
             try:
                 handle.context.run(function, *handle.arguments)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001  # asyncio's loop also catches everything here.
                 self._handle_exception(self, {"message": "a callback failed", "exception": error})
@@ -163,7 +160,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Start a task, from inside or outside the loop. If the task raises, the exception is passed to `on_error`."""
         self.create_task(coroutine).add_done_callback(self._report_task_failure)
 
-    def _report_task_failure(self, task: "asyncio.Task[Any]") -> None:
+    def _report_task_failure(self, task: asyncio.Task[Any]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and not self._abandoned:
             self._on_error("a task failed", error)
@@ -192,7 +189,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         loop: asyncio.AbstractEventLoop,
         coroutine: Coroutine[Any, Any, Any] | Generator[Any, None, Any],
         **options: Any,
-    ) -> "asyncio.Task[Any]":
+    ) -> asyncio.Task[Any]:
         assert isinstance(coroutine, Coroutine)
         number = next(self._numbers)
         task = SimulatedTask(coroutine, number=number, loop=loop, **options)
@@ -213,7 +210,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """
 
 
-def _force_task_to_exit(task: "asyncio.Task[Any]") -> None:
+def _force_task_to_exit(task: asyncio.Task[Any]) -> None:
     """Force an unfinished task to exit by throwing `GeneratorExit` into each coroutine that it is awaiting."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - it is pending on purpose
     chain: list[Any] = [task.get_coro()]

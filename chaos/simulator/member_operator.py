@@ -3,7 +3,7 @@
 `raft.operator` chooses the changes, and the nodes' own membership code carries them out.
 """
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.chaos.simulator.addresses import build_new_member_record
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of

@@ -7,8 +7,7 @@ left to `cluster.node.compose` and `cluster.node.running`.
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.addresses import HostBook
@@ -50,9 +49,9 @@ class NodeEnvironment:
     settings: DrawnSettings
     bounds: Bounds
     on_proposed: Callable[[bytes], None]
-    on_applied: Callable[["SimulatedNode", Applied], None]
-    on_restored: Callable[["SimulatedNode"], None]
-    make_handlers: Callable[["SimulatedNode"], HandlerRegistry]
+    on_applied: Callable[[SimulatedNode, Applied], None]
+    on_restored: Callable[[SimulatedNode], None]
+    make_handlers: Callable[[SimulatedNode], HandlerRegistry]
 
 
 @dataclass(frozen=True, slots=True)

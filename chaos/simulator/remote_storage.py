@@ -7,9 +7,7 @@ response. The backend itself is correct.
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
@@ -46,10 +44,8 @@ UNANSWERED_SHARE = 0.05
 DELAY_MS = (0.2, 3.0)
 LATE_MS = (500.0, 6_000.0)
 
-ResultT = TypeVar("ResultT")
 
-
-def run_without_loop(call: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run_without_loop[ResultT](call: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine of the in-memory backend without an event loop, and return its result. It must never suspend."""
     try:
         call.send(None)
@@ -68,7 +64,7 @@ class StorageLink:
         self._chance = chance
         self._calm_from_ns = calm_from_ms * NS_PER_MS
 
-    async def send_call(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+    async def send_call[ResultT](self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         """Send one call to the storage, and return its result. Raise `StorageError` if it fails or times out."""
         process = self._process
         world = self._process.world

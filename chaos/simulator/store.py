@@ -7,8 +7,7 @@ highest delete. Every removal is reported to the oracle. A handler's delete leav
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.traces import Traces
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S

@@ -32,7 +32,7 @@ class RandomStream(random.Random):
 class ProcessClock:
     """A process's monotonic clock, which has a constant offset and drifts by some parts per million."""
 
-    def __init__(self, world: "World", *, offset_ns: int, drift_ppm: int) -> None:
+    def __init__(self, world: World, *, offset_ns: int, drift_ppm: int) -> None:
         self._world = world
         self._offset_ns = offset_ns
         self._rate_ppm = PPM + drift_ppm
@@ -57,7 +57,7 @@ class ProcessClock:
 class Process:
     """A simulated process or thread with its own event loop. It can be paused, resumed and killed."""
 
-    def __init__(self, world: "World", name: str, clock: ProcessClock) -> None:
+    def __init__(self, world: World, name: str, clock: ProcessClock) -> None:
         self.world = world
         self.name = name
         self.clock = clock

@@ -43,7 +43,7 @@ class Hosting:
             return self
         try:
             return replace(self, per_host={each.name: each.per_host for each in await truck.handlers()})
-        except (PermissionDenied, Unauthenticated):
+        except PermissionDenied, Unauthenticated:
             # Continue to the acquire. It will be denied too, but it shows the cluster that the holder is alive (I12).
             return self
 

@@ -265,7 +265,7 @@ def milliseconds(nanoseconds: int) -> float:
 class Stream:
     """Makes request-response calls over one gRPC stream. Responses arrive in the order of the requests."""
 
-    def __init__(self, call: "grpc.aio.StreamStreamCall[Any, Any]") -> None:
+    def __init__(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
         self._call = call
         self._waiting: deque[asyncio.Future[Any]] = deque()
         self._writing = asyncio.Lock()

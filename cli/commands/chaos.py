@@ -16,7 +16,7 @@ from concurrent.futures import ProcessPoolExecutor
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from garbagetruck.chaos.scenarios.scenario import Scenario
     from garbagetruck.chaos.stage import Plan
 
-T = TypeVar("T")
 
 VIOLATED = Exit.REFUSED
 SURVIVED = Exit.REFUSED
@@ -189,7 +188,7 @@ def check_mutants(
     raise typer.Exit(_mutants_exit_code(control_failure, judged))
 
 
-def _select_by_name(names: Sequence[str], known: Mapping[str, T], remedy: str) -> list[T]:
+def _select_by_name[T](names: Sequence[str], known: Mapping[str, T], remedy: str) -> list[T]:
     """Return the items of `known` with these names, or all items if `names` is empty.
 
     An unknown name is a usage error.

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -25,8 +25,6 @@ from garbagetruck.cli.erasing.steps import Steps
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import errors
 from garbagetruck.client.erasing.calls import TIMEOUT_S_DEFAULT
-
-T = TypeVar("T")
 
 LISTINGS_MAX = 10
 """How often --prefix looks for resources. If new ones still appear, the command fails."""
@@ -157,7 +155,7 @@ class Job:
         try:
             self._mark_until_none_is_left([*named, *self._list_first_resources()])
             self._run(lambda steps: steps.wait(self.items))
-        except (typer.Exit, typer.Abort):
+        except typer.Exit, typer.Abort:
             if self.items:
                 report.print_interruption(self.invocation)
                 report.print_how_to_go_on(self.invocation, self.items, self.prefix)
@@ -223,7 +221,7 @@ class Job:
         problem = f"{what} in namespace {self.invocation.namespace} has a name that starts with {self.prefix}"
         return Item(self.prefix, error=errors.ResourceNotFound(f"{problem}; --prefix compares names, and not paths"))
 
-    def _run(self, step: Callable[[Steps], Awaitable[T]]) -> T:
+    def _run[T](self, step: Callable[[Steps], Awaitable[T]]) -> T:
         invocation = self.invocation
         return run_with_client(
             invocation,

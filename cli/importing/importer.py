@@ -18,7 +18,6 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind, kind_after_renewal
@@ -44,7 +43,6 @@ from garbagetruck.client.errors import (
 )
 
 DOT_FOLDER = re.compile(r"(^|/)(\./)+")
-T = TypeVar("T")
 Trials = dict[int, int]
 """The leases that earlier imports took, so that their lines can be skipped.
 
@@ -280,7 +278,7 @@ async def _list_earlier_import_leases(truck: Truck, holder: str, prefix: str, li
     return None
 
 
-async def _process_pages(listing: Listing[T], process: Callable[[T], None], pages_max: int) -> bool:
+async def _process_pages[T](listing: Listing[T], process: Callable[[T], None], pages_max: int) -> bool:
     """Call `process` for each item in up to `pages_max` pages. Return True if the end of the list was reached."""
     token = ""
     for _ in range(pages_max):

@@ -99,7 +99,7 @@ def parse_time(text: str) -> float | None:
         end_of_day = "" if found["time"] else " 23:59:59"
         parsed = dt.datetime.fromisoformat(text + end_of_day)
         seconds = parsed.timestamp()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
     return seconds if parsed.year >= YEAR_MIN else None
 

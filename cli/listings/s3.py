@@ -109,7 +109,7 @@ def read_manifest(manifest: Mapping[str, Any], path: Path | None) -> Iterator[Ro
         schema.index("key")
     except TextError:
         raise
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise TextError("is not a manifest of S3 Inventory", "fetch manifest.json again") from None
     line = 0
     for part, checksum in files:

@@ -11,12 +11,10 @@ import json
 import re
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, NamedTuple
-
-from typing_extensions import Buffer, override
+from typing import IO, NamedTuple, override
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.documents import Document

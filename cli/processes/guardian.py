@@ -405,7 +405,7 @@ def send_signal(pid: int, number: int) -> bool:
     """
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -10,9 +10,7 @@
 
 import asyncio
 from dataclasses import dataclass, field, replace
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import print_note
@@ -21,7 +19,7 @@ from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, Order
 from garbagetruck.cli.processes.lease_holding import RENEW_SHARE, Holding
 from garbagetruck.cli.processes.second_lease import SecondLease
-from garbagetruck.cli.processes.wrapped_command import LeaseT, WrappedCommand
+from garbagetruck.cli.processes.wrapped_command import WrappedCommand
 from garbagetruck.client import Lease, LeaseRequest
 
 PATIENCE_MS = 1_000
@@ -34,7 +32,7 @@ SIGN_OF_LIFE_S = 0.5
 
 
 @dataclass
-class ExecCommand(WrappedCommand[LeaseT]):
+class ExecCommand[LeaseT: Lease | None](WrappedCommand[LeaseT]):
     """The behaviour of `lease exec` that is the same for a resource name and for a ticket."""
 
     keep_resource: bool = False

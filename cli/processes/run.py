@@ -18,9 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.files import path_is_link
 from garbagetruck.base.object_stores import is_object_url

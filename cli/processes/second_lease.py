@@ -132,7 +132,7 @@ class SecondLease:
         self._first_lease_id = ""
         try:
             problem = await self._acquire()
-        except (ResourceNotFound, ResourceBeingCleaned):
+        except ResourceNotFound, ResourceBeingCleaned:
             raise
         except Refused as error:
             await self._close_session()
@@ -162,7 +162,7 @@ class SecondLease:
         """
         try:
             return await self._acquire_in_session()
-        except (SessionEnded, SessionNotFound):  # the session ended before its heartbeat noticed
+        except SessionEnded, SessionNotFound:  # the session ended before its heartbeat noticed
             await self._close_session()
             return await self._acquire_in_session()
 

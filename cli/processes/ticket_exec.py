@@ -9,9 +9,7 @@
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cli.calling import Notes

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
@@ -37,7 +37,6 @@ from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, SIGNA
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.lease import NOT_RENEWED
 
-LeaseT = TypeVar("LeaseT", bound=Lease | None)
 """The type of the command's lease. It includes None where there may be no lease, as with `run --fallback`."""
 
 SAME_SIGNAL_S = 0.2
@@ -86,7 +85,7 @@ class SignalState:
 
 
 @dataclass
-class WrappedCommand(ABC, Generic[LeaseT]):
+class WrappedCommand[LeaseT: Lease | None](ABC):
     """Runs one command while holding one lease. Call `run` once, in the main thread, as it installs signal handlers."""
 
     truck: Truck
@@ -287,5 +286,5 @@ class WrappedCommand(ABC, Generic[LeaseT]):
 def _is_in_foreground() -> bool:
     try:
         return sys.stdin is not None and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

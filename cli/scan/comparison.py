@@ -20,7 +20,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Itera
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import chain, islice
-from typing import TypeVar
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.object_stores import find_url_of_target
@@ -39,8 +38,6 @@ from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, 
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Cleanup, Inspection, Standing, TargetStanding, Truck
 
-T = TypeVar("T")
-AnswerT = TypeVar("AnswerT")
 Advance = Callable[[int], None]
 """A progress callback, which receives the number of rows that were just processed."""
 
@@ -407,9 +404,9 @@ class Comparison:
         return json.dumps({"resource": self._name.fill(row), "cleanup": cleanup}).encode() + b"\n"
 
 
-async def _request_pages_pipelined(
+async def _request_pages_pipelined[T, AnswerT](
     rows: Iterator[T], send_request: Callable[[list[T]], Coroutine[None, None, AnswerT]]
-) -> AsyncGenerator[tuple[list[T], AnswerT], None]:
+) -> AsyncGenerator[tuple[list[T], AnswerT]]:
     """Split the rows into pages, call `send_request` for each, and yield each page with its result, in order.
 
     The next page's request is sent before the current result is awaited, so the node is never idle. Rows are read in a

@@ -9,8 +9,7 @@ import stat
 import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.hosts import host_id
@@ -201,7 +200,7 @@ class Folder(Store):
             try:
                 status = os.lstat(self._start + name)
                 yield name, max(status.st_mtime, status.st_ctime)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError:  # the file may still exist, but its time is unknown
                 yield name, None

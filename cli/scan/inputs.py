@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import chain, cycle, islice
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, NamedTuple
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import Format, Row
@@ -22,8 +22,6 @@ from garbagetruck.cli.listings.spool import INPUT_BYTES_MAX
 from garbagetruck.cli.listings.text import PIECE_BYTES, Text
 from garbagetruck.cli.scan.inventory import ReferenceList
 from garbagetruck.cli.scan.stores import ScanError
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +50,7 @@ class Reading:
             hint = self.hint if "--column" in remedy else ""
             raise ScanError(f"{self.title} {error.problem}; {remedy}{hint}") from error
 
-    def start_parsing(self, file: IO[bytes]) -> "Opened":
+    def start_parsing(self, file: IO[bytes]) -> Opened:
         """Start parsing the file.
 
         The first row is read immediately, so that a wrong format fails before a long scan.
@@ -80,7 +78,7 @@ class Reading:
             file.seek(start)
             yield from (f"\n{row.name}" for row in open_rows(file, self.format, self.column)[1])
 
-    def _iterate_converting_errors(self, parts: Iterator[T]) -> Iterator[T]:
+    def _iterate_converting_errors[T](self, parts: Iterator[T]) -> Iterator[T]:
         with self._converting_read_errors():
             yield from parts
 

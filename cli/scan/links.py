@@ -152,7 +152,7 @@ class LinkTracer:
                             yield entry.path
                         elif entry.is_dir(follow_symlinks=False):
                             folders.append(entry.path)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError as error:
                 self._record_unreadable(folder, error)
@@ -217,7 +217,7 @@ def _step(trace: _Trace, name: str) -> tuple[_Trace, str]:
         if not stat.S_ISLNK(mode):
             return _Trace(path, mode, trace.links), ""
         target = os.readlink(path)
-    except (FileNotFoundError, NotADirectoryError, ValueError):  # no file's name has a NUL, for example
+    except FileNotFoundError, NotADirectoryError, ValueError:  # no file's name has a NUL, for example
         return nowhere, ""
     except OSError as error:
         is_no_name = error.errno == errno.ENAMETOOLONG and len(os.fsencode(name)) > NAME_BYTES_MAX

@@ -2,9 +2,8 @@
 
 import sys
 from collections.abc import Collection, Iterator
+from typing import override
 from urllib.parse import quote, unquote
-
-from typing_extensions import override
 
 from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.cli.listings import Row

@@ -4,9 +4,7 @@
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.scan.inventory import is_internal_file

@@ -16,10 +16,9 @@ import re
 import sysconfig
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import tomlkit
-from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.files import path_exists

@@ -721,7 +721,7 @@ class HeldLeases:
         ttl_ms = to_milliseconds(ttl, "ttl_ms")
         try:
             yield
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             self.shorten_deadlines_after_unknown_renewal(lease_ids(), sent_ns, ttl_ms)
             raise
 
@@ -948,7 +948,7 @@ def _build_item(
         if value:
             try:
                 setattr(item, name, value)
-            except (AttributeError, TypeError, ValueError):
+            except AttributeError, TypeError, ValueError:
                 # A map field cannot be assigned. For an invalid value, `build_message` raises a clear error.
                 item.MergeFrom(build_message(at, lease_pb2.AcquireItem, **{name: value}))
     return item

@@ -141,7 +141,7 @@ class Snapshots(Service):
             page_size,
         )
 
-    async def verify(self, snapshot_id: str) -> AsyncGenerator[SnapshotCheck, None]:
+    async def verify(self, snapshot_id: str) -> AsyncGenerator[SnapshotCheck]:
         """Have a node read a stored snapshot, and check every chunk against what was written.
 
         Args:
@@ -169,7 +169,7 @@ class Snapshots(Service):
                 if each.done:
                     return
 
-    async def save(self, *, timeout: float | None = None) -> AsyncGenerator[bytes, None]:
+    async def save(self, *, timeout: float | None = None) -> AsyncGenerator[bytes]:
         """Download a snapshot of the cluster's state, as a file that `garbagetruck snapshot restore` can read.
 
         This works without a backup storage.

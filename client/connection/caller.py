@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Protocol, Self, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -33,9 +33,6 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.world import World, default_holder_name
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
-P = ParamSpec("P")
-MadeT = TypeVar("MadeT")
-
 INTEGER_RANGES: Mapping[int, tuple[int, int]] = {
     FieldDescriptor.TYPE_INT32: (-(1 << 31), (1 << 31) - 1),
     FieldDescriptor.TYPE_INT64: (-(1 << 63), (1 << 63) - 1),
@@ -44,7 +41,7 @@ INTEGER_RANGES: Mapping[int, tuple[int, int]] = {
 """The minimum and maximum value of each protobuf integer type."""
 
 
-def build_message(at: str, make: Callable[P, MadeT], *args: P.args, **kwargs: P.kwargs) -> MadeT:
+def build_message[**P, MadeT](at: str, make: Callable[P, MadeT], *args: P.args, **kwargs: P.kwargs) -> MadeT:
     """Call the protobuf constructor `make`, and raise `InvalidArgument` if it rejects a value.
 
     `at` is the path of the message within the request, or "" for the request itself. The error names the field, the
@@ -80,7 +77,7 @@ def _find_rejected_field(make: Callable[..., object], fields: Mapping[str, objec
     for name, value in fields.items():
         try:
             make(**{name: value})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return name, value
     return "", None
 
@@ -117,16 +114,8 @@ class _PageResponse(Protocol):
     next_page_token: str
 
 
-MutationT = TypeVar("MutationT", bound=_Mutation)
-MessageT = TypeVar("MessageT", bound=Message)
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
-ItemT = TypeVar("ItemT")
-MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
-
-
 @dataclass(frozen=True, slots=True)
-class Page(Generic[ItemT]):
+class Page[ItemT]:
     """One page of a `Listing`."""
 
     items: tuple[ItemT, ...]
@@ -143,7 +132,7 @@ class Page(Generic[ItemT]):
     """The files that deleted rows will hand over, by place. Only set on the first page of a preview."""
 
 
-class Listing(ShortTracebacks, Generic[ItemT]):
+class Listing[ItemT](ShortTracebacks):
     """A paginated list, whose pages are fetched from the cluster on demand.
 
     Iterate over it with `async for` to get all items, or call `page` to get one page at a time. Errors are raised when
@@ -207,14 +196,14 @@ class Caller:
     def world(self) -> World:
         return self.connection.world
 
-    def build_request(self, make: Callable[P, RequestT], *args: P.args, **kwargs: P.kwargs) -> RequestT:
+    def build_request[**P, RequestT](self, make: Callable[P, RequestT], *args: P.args, **kwargs: P.kwargs) -> RequestT:
         """Build a request, and fill in this caller's namespace unless `namespace` or `all_namespaces` is given."""
         has_namespace = "namespace" in cast("type[Message]", make).DESCRIPTOR.fields_by_name
         if has_namespace and not kwargs.get("namespace") and not kwargs.get("all_namespaces"):
             kwargs["namespace"] = self.namespace
         return build_message("", make, *args, **kwargs)
 
-    async def mutate(
+    async def mutate[MutationT: _Mutation, ResponseT, **P](
         self,
         select: Unary[MutationT, ResponseT],
         timeout: float | None,
@@ -228,7 +217,7 @@ class Caller:
             request.request_id = self.world.new_request_id()
         return await self.connection.call(select, request, timeout_s=self.resolve_timeout_s(timeout), mutates=True)
 
-    async def read(
+    async def read[RequestT, ResponseT, **P](
         self,
         select: Unary[RequestT, ResponseT],
         timeout: float | None,
@@ -240,7 +229,7 @@ class Caller:
         request = self.build_request(make, *args, **kwargs)
         return await self.connection.call(select, request, timeout_s=self.resolve_timeout_s(timeout), mutates=False)
 
-    def build_listing(
+    def build_listing[MessageT: Message, ResponseT, ItemT](
         self,
         select: Unary[MessageT, ResponseT],
         timeout: float | None,
@@ -321,7 +310,7 @@ class Caller:
             self._holder = next(iter(candidates), default_holder_name())
         return self._holder
 
-    async def _read_before_mutation(
+    async def _read_before_mutation[RequestT, ResponseT](
         self, select: Unary[RequestT, ResponseT], timeout: float | None, make: Callable[[], RequestT]
     ) -> ResponseT:
         """Send a read that must precede a mutation, and return its response.
@@ -355,7 +344,7 @@ class Openable(ShortTracebacks):
         await cast("AbstractAsyncContextManager[Self]", self).__aexit__(None, None, None)
 
 
-def on_client_thread(method: MethodT) -> MethodT:
+def on_client_thread[MethodT: Callable[..., Coroutine[Any, Any, Any]]](method: MethodT) -> MethodT:
     """Decorate an async method so that it runs entirely on the client's thread.
 
     Use this for methods that share state with the heartbeats. The method's object must have a `_caller` attribute.
@@ -368,7 +357,7 @@ def on_client_thread(method: MethodT) -> MethodT:
     return cast("MethodT", run_on_client_thread)
 
 
-def hide_attributes(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
+def hide_attributes[ItemT](*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
     """Return a class decorator that hides these internal attributes from `dir`, and so from interactive completion."""
 
     def decorate(kind: Any) -> Any:
@@ -378,7 +367,7 @@ def hide_attributes(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
     return decorate
 
 
-def attribute_placeholder(kind: type[ItemT]) -> ItemT:
+def attribute_placeholder[ItemT](kind: type[ItemT]) -> ItemT:
     """Return a class-level placeholder for an attribute of type `kind` that `__init__` sets.
 
     `unittest.mock.create_autospec` only finds attributes that exist on the class.

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.rpc.status_pb2 import Status
 
@@ -43,13 +43,12 @@ ITEM_FIELDS_LEVEL = 7
 Older nodes silently ignore these fields of an acquire.
 """
 
-ResponseT = TypeVar("ResponseT")
 Options = tuple[tuple[str, object], ...]
 """The request fields that apply to every item of a batch, as (name, value) pairs."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class BatchedCall(Generic[ResponseT]):
+class BatchedCall[ResponseT]:
     """Describes how a unary RPC of LeaseService maps to its batch RPC, such as `Renew` to `BatchRenew`."""
 
     method: str
@@ -119,7 +118,7 @@ RELEASE: BatchedCall[lease_pb2.ReleaseResponse] = BatchedCall(
 )
 
 
-async def send(
+async def send[ResponseT](
     caller: Caller,
     kind: BatchedCall[ResponseT],
     item: Any,
@@ -152,7 +151,7 @@ async def send(
         raise
 
 
-async def _send_unary(
+async def _send_unary[ResponseT](
     caller: Caller,
     kind: BatchedCall[ResponseT],
     item: Any,
@@ -266,7 +265,7 @@ class _Lane:
         deadline = self._loop.time() + within_s
         try:
             reply = await self._send_batch(calls, within_s)
-        except (errors.InvalidArgument, errors.FeatureNotEnabled):  # One malformed id fails the whole batch.
+        except errors.InvalidArgument, errors.FeatureNotEnabled:  # One malformed id fails the whole batch.
             for call in calls:
                 if not call.result.done():
                     self._start_sending([call], deadline - self._loop.time())

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from functools import partial
 from traceback import clear_frames
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.forking import grpc
@@ -60,10 +60,8 @@ from garbagetruck.v1.header_pb2 import ResponseHeader
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
-ResponseT = TypeVar("ResponseT")
 
-
-class Attempts(Generic[ResponseT]):
+class Attempts[ResponseT]:
     """Runs the attempts (single gRPC requests) of one call, and tracks which of them the cluster may have applied.
 
     Leaving the `async with` block cancels the attempts that are still in flight. If the client was configured with only
@@ -335,18 +333,13 @@ Such a refusal does not show whether an earlier attempt with the same request id
 
 NO_MEMBER = "no longer answers as a member of this cluster"
 
-T = TypeVar("T")
-RequestT = TypeVar("RequestT")
 
-if TYPE_CHECKING:
-    Unary = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
-    ServerStream = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
-else:  # gRPC is imported lazily, so its types are not available at run time.
-    Unary = ServerStream = Callable[[Stubs], Callable[[RequestT], ResponseT]]
+type Unary[RequestT, ResponseT] = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
+type ServerStream[RequestT, ResponseT] = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
 
 
 @dataclass(slots=True)
-class Reply(Generic[ResponseT]):
+class Reply[ResponseT]:
     """A response, together with the times at which its request was sent."""
 
     message: ResponseT
@@ -480,11 +473,11 @@ class Connection:
         """Create the short time limit for which `temp_file` and `temp_dir` wait with `fallback=True`."""
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
-    def run(self, work: Awaitable[T]) -> Awaitable[T]:
+    def run[T](self, work: Awaitable[T]) -> Awaitable[T]:
         """Run `work` on the client's thread, where it continues even while the program's event loop is blocked."""
         return work if self._portal is None else self._portal.run_async(work)
 
-    def run_blocking(self, work: Awaitable[T]) -> T:
+    def run_blocking[T](self, work: Awaitable[T]) -> T:
         """Run `work` on the client's thread, and block until it has finished."""
         assert self._portal is not None, (
             "a blocking call needs a client with a background thread, and this client has none; in async code, use"
@@ -516,7 +509,7 @@ class Connection:
         if isinstance(error, asyncio.CancelledError) and may_block_this_thread():
             try:
                 await asyncio.sleep(0)
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 portal.exit_in_background(leave, error)
                 raise
         return False
@@ -526,7 +519,7 @@ class Connection:
         """A value that changes whenever calls start to use another channel or another token."""
         return self._endpoints.current.number, self._credentials.metadata
 
-    async def listen(
+    async def listen[RequestT, ResponseT](
         self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[ResponseT], None]
     ) -> str:
         """Read a stream from the current node, and pass each message to `on_message`. Use this only inside `run`.
@@ -555,7 +548,7 @@ class Connection:
     def has_credentials(self) -> bool:
         return self._credentials.has_token_or_tls
 
-    async def call(
+    async def call[RequestT, ResponseT](
         self,
         select: Unary[RequestT, ResponseT],
         request: RequestT,
@@ -603,7 +596,7 @@ class Connection:
 
         return await self.run(send())
 
-    async def _call_with_retries(
+    async def _call_with_retries[RequestT, ResponseT](
         self,
         select: Unary[RequestT, ResponseT],
         request: RequestT,
@@ -691,7 +684,7 @@ class Connection:
         """
         return self._should_skip_empty_node(response) and not response.header.leader_id
 
-    async def _read_from_other_nodes(
+    async def _read_from_other_nodes[RequestT, ResponseT](
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
     ) -> Reply[ResponseT] | None:
         """Send a read to each node once, and return the first reply from a node that has cluster state.
@@ -729,7 +722,9 @@ class Connection:
         """
         return endpoint.is_connected() or len(self._endpoints) > 1
 
-    async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:
+    async def poll[RequestT, ResponseT](
+        self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float
+    ) -> ResponseT:
         """Make a single attempt at a long poll, which the node may keep open for nearly `within_s` seconds.
 
         On any error, switch to the next node and raise the error. Retrying is left to the caller, so that it can send
@@ -757,7 +752,7 @@ class Connection:
         with _clearing_error_frames():
             return await self.run(send())
 
-    async def stream(
+    async def stream[RequestT, ResponseT](
         self,
         select: ServerStream[RequestT, ResponseT],
         request: RequestT,
@@ -766,7 +761,7 @@ class Connection:
         silence_s_max: float,
         finite: bool = False,
         at_follower: bool = False,
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Yield the messages of one server stream, and then raise the error that ended the stream.
 
         A broken stream selects the next node, and the caller is responsible for opening a new stream.
@@ -790,7 +785,7 @@ class Connection:
                 async for message in messages:
                     yield message
 
-    async def _iter_stream_responses(
+    async def _iter_stream_responses[RequestT, ResponseT](
         self,
         select: ServerStream[RequestT, ResponseT],
         request: RequestT,
@@ -799,7 +794,7 @@ class Connection:
         *,
         finite: bool,
         at_follower: bool,
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         follower = self._endpoints.pick_follower() if at_follower and self._prefer_leader else None
         endpoint = follower or self._endpoints.current
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
@@ -856,7 +851,7 @@ class Connection:
             return True
         return False
 
-    async def _send_attempt(
+    async def _send_attempt[RequestT, ResponseT](
         self, endpoint: Endpoint, select: Unary[RequestT, ResponseT], request: RequestT, within_s: float
     ) -> ResponseT:
         """Send the request to one node, connecting first if necessary, and return the response."""
@@ -981,7 +976,7 @@ def _clearing_error_frames() -> Iterator[None]:
         raise
 
 
-def _build_reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
+def _build_reply[ResponseT](message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
     uncertain_since_ns = attempts.uncertain_since_ns
     if uncertain_since_ns is None:
         return Reply(message, sent_ns, sent_ns)

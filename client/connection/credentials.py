@@ -181,7 +181,7 @@ class Credentials:
         self._pem = pem
 
 
-def _read_file(what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
+def _read_file[AnyStr: (bytes, str)](what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
     """Read a credentials file with `read`. Raises a `ValueError` whose message never contains a token."""
     try:
         return read(path)

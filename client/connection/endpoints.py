@@ -114,7 +114,7 @@ class Endpoint:
     """A node's address, with the channel and the stubs through which this client calls the node."""
 
     address: str
-    channel: "Channel"  # With `grpc.aio.Channel`, Python 3.15 would import gRPC to evaluate the annotation.
+    channel: "Channel"  # With `grpc.aio.Channel`, Python would import gRPC to evaluate the annotation.
     stubs: Stubs
     number: int = field(default_factory=itertools.count().__next__)
     """A unique number, which identifies the channel without holding a reference to it."""

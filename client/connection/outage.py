@@ -17,7 +17,7 @@ from collections.abc import Coroutine, Hashable
 from contextlib import ExitStack, suppress
 from functools import lru_cache
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.base.variables import read_flag
 from garbagetruck.client.connection.failures import is_outage, is_outage_or_overload
@@ -26,8 +26,6 @@ from garbagetruck.client.connection.probe import Probe
 from garbagetruck.client.connection.process import PROCESS
 from garbagetruck.client.errors import GarbageTruckError, Unavailable
 from garbagetruck.client.logs import get_client_logger
-
-T = TypeVar("T")
 
 FAIL_FAST_VARIABLE = "GARBAGETRUCK_FAIL_FAST"
 PROBE_EVERY_S = 0.5
@@ -319,7 +317,7 @@ class BriefWait:
         self._is_simulated = is_simulated
         self._remaining_s = BRIEF_WAIT_S
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` for the waiting time that is left. If that runs out, cancel it and raise `NoAnswerInTime`.
 
         Call this only on the client's background thread.
@@ -345,7 +343,7 @@ class BriefWait:
             outage.warn_of_fallback(began_s)
         raise NoAnswerInTime("the cluster did not answer within a second")
 
-    async def _run_with_timeout(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_with_timeout[T](self, work: Coroutine[Any, Any, T]) -> T:
         def time_out_unless_recently_refused() -> None:
             # A node that refuses calls is reachable, so this is not an outage. The refused call is retried for its
             # whole timeout, and then raises its error.

@@ -19,7 +19,7 @@ from contextlib import AbstractAsyncContextManager, closing, suppress
 from contextvars import copy_context
 from functools import WRAPPER_ASSIGNMENTS, partial
 from types import TracebackType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Concatenate, NoReturn, Protocol, Self, cast
 from weakref import WeakValueDictionary
 
 from garbagetruck.client.connection.process import (
@@ -32,11 +32,6 @@ from garbagetruck.client.connection.process import (
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
 from garbagetruck.client.errors import OutcomeUnknown
-
-T = TypeVar("T")
-S = TypeVar("S")
-ResultT_co = TypeVar("ResultT_co", covariant=True)
-P = ParamSpec("P")
 
 Leave = Callable[[BaseException | None], Awaitable[bool | None]]
 """A function that runs the exit of a `with` block. It takes the body's exception, or None."""
@@ -57,14 +52,14 @@ The wait must be short, because the garbage collector may close the generator wh
 """
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """Another thread's handle for a task on the client's event loop. The loop calls `notify` when the task ends."""
 
     __slots__ = ("awaitable", "context", "loop", "notify", "task")
     loop: asyncio.AbstractEventLoop
     task: asyncio.Future[T]
 
-    def __init__(self, awaitable: Awaitable[T], notify: Callable[["_Job[T]"], None]) -> None:
+    def __init__(self, awaitable: Awaitable[T], notify: Callable[[_Job[T]], None]) -> None:
         self.awaitable = awaitable
         self.notify = notify
         self.context = copy_context()
@@ -105,7 +100,7 @@ class _Bridge:
         """The finished jobs that have not been passed back yet. Only the client's thread uses this list."""
         self._timer = self._loop.call_later(WAKE_S_MAX, self._fail_waiters_if_forked_or_stuck)
 
-    async def run(self, awaitable: Awaitable[T]) -> T:
+    async def run[T](self, awaitable: Awaitable[T]) -> T:
         """Run `awaitable` on the client's loop. If the caller is cancelled, cancel the job and wait for it to end."""
         job = _Job(awaitable, self._on_job_done)
         if not self._outgoing:
@@ -223,7 +218,7 @@ class Portal:
         """True if work can be submitted. This is False in a forked child, and while the interpreter shuts down."""
         return self._thread is not None and not sys.is_finalizing() and not is_forked()
 
-    def run(self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
+    def run[T](self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
         """Run `awaitable` on the client's thread, block until it finishes, and return its result or raise its error.
 
         If the caller stops waiting but the work still succeeds, the client's thread calls `undo` with the result.
@@ -284,7 +279,7 @@ class Portal:
             return
         ended.acquire(timeout=wait_s)
 
-    def run_async(self, awaitable: Awaitable[T]) -> Awaitable[T]:
+    def run_async[T](self, awaitable: Awaitable[T]) -> Awaitable[T]:
         """Run `awaitable` on the client's thread, and return an awaitable for the current event loop.
 
         If the caller is cancelled, it cancels the work and waits for it to end.
@@ -299,7 +294,7 @@ class Portal:
             bridge = self._bridges[loop] = _Bridge(self._submit, partial(self._bridges.pop, loop, None))
         return bridge.run(awaitable)
 
-    def iterate(self, iterator: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, iterator: AsyncIterator[T]) -> Iterator[T]:
         """Advance an asynchronous iterator on the client's thread, and yield its items."""
         try:
             with short_traceback:
@@ -309,7 +304,7 @@ class Portal:
             if self.is_open:
                 self.run_block_exit(lambda _: _close_iterator(iterator), sys.exception())
 
-    async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
+    async def iterate_async[T](self, iterator: AsyncIterator[T]) -> AsyncGenerator[T]:
         """Advance an asynchronous iterator on the client's thread, and yield its items on the current event loop."""
         try:
             with short_traceback:
@@ -367,7 +362,7 @@ def _wait_for_job_or_stuck_thread(ended: threading.Lock, thread: ClientThread) -
             raise OutcomeUnknown(problem)
 
 
-class SyncWrapper(ShortTracebacks, Generic[T]):
+class SyncWrapper[T](ShortTracebacks):
     """The base class of synchronous wrappers around objects that live on the client's event loop."""
 
     def __init__(self, portal: Portal, wrapped: T) -> None:
@@ -376,7 +371,7 @@ class SyncWrapper(ShortTracebacks, Generic[T]):
         """The wrapped asynchronous object. Use it only on the client's event loop."""
 
 
-class SyncContext(ShortTracebacks, Generic[T, S]):
+class SyncContext[T, S](ShortTracebacks):
     """A synchronous context manager that enters and exits an asynchronous one on the client's thread."""
 
     def __init__(
@@ -411,13 +406,13 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
         return None
 
 
-class SyncMethod(Protocol[P, ResultT_co]):
+class SyncMethod[**P, ResultT](Protocol):
     """The type of the method that `make_sync_method` returns, for type checkers."""
 
-    def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]], /) -> Callable[P, ResultT_co]: ...
+    def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]], /) -> Callable[P, ResultT]: ...
 
 
-def make_sync_method(
+def make_sync_method[**P, S](
     method: Callable[Concatenate[Any, P], Any], finish_call: Callable[[SyncWrapper[Any], Any], S]
 ) -> SyncMethod[P, S]:
     """Build a method for a `SyncWrapper` that calls `method` on the wrapped object.
@@ -438,12 +433,12 @@ def make_sync_method(
     return cast("SyncMethod[P, S]", call)
 
 
-def make_blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
+def make_blocking[**P, T](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
     """Build a synchronous method that runs the asynchronous `method` and blocks until it finishes."""
     return make_sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
-def make_blocking_with_converter(
+def make_blocking_with_converter[**P, T, S](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object] = lambda _wrapped, _result: None,
@@ -460,19 +455,19 @@ def make_blocking_with_converter(
     return make_sync_method(method, finish_call)
 
 
-def make_converting_method(
+def make_converting_method[**P, T, S](
     method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]
 ) -> SyncMethod[P, S]:
     """Build a wrapper method that calls the synchronous `method` and converts the result with `wrap`."""
     return make_sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
-def make_sync_iterator(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
+def make_sync_iterator[**P, T](method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
     """Build a synchronous method that returns an iterator where `method` returns an asynchronous iterator."""
     return make_sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
-def make_sync_context(
+def make_sync_context[**P, T, S](
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object],
@@ -486,7 +481,7 @@ def make_sync_context(
     )
 
 
-async def _next_item(iterator: AsyncIterator[T]) -> list[T]:
+async def _next_item[T](iterator: AsyncIterator[T]) -> list[T]:
     """Return a list that contains the iterator's next item, or an empty list if the iterator is exhausted."""
     try:
         return [await anext(iterator)]
@@ -494,6 +489,6 @@ async def _next_item(iterator: AsyncIterator[T]) -> list[T]:
         return []
 
 
-async def _close_iterator(iterator: AsyncIterator[T]) -> None:
+async def _close_iterator[T](iterator: AsyncIterator[T]) -> None:
     if isinstance(iterator, AsyncGenerator):
         await iterator.aclose()

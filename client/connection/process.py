@@ -22,9 +22,7 @@ from importlib import import_module
 from itertools import takewhile
 from pathlib import Path
 from traceback import walk_stack
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.files import path_exists
 from garbagetruck.base.forking import SETTING, ForkStep, at_fork, fork_handlers_are_off, turn_fork_handlers_off
@@ -165,14 +163,7 @@ def _describe_program_frame(thread: threading.Thread) -> str | None:
     An import legitimately runs modules and import hooks. So return None during an import, unless a finalizer has
     interrupted it.
     """
-    pauses_collector = sys.version_info < (3, 11, 9) and gc.isenabled()
-    if pauses_collector:
-        gc.disable()  # In these versions, a finalizer that runs within `_current_frames` can deadlock Python.
-    try:
-        top = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - This function is documented.
-    finally:
-        if pauses_collector:
-            gc.enable()
+    top = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - This function is documented.
     frames = walk_stack(top) if top else ()
     stack = list(takewhile(lambda each: each[0].f_code.co_qualname != "Thread.run", frames))
     is_finalizing = any(frame.f_code.co_qualname.endswith(("__del__", "finalize.__call__")) for frame, _ in stack)

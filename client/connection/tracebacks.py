@@ -7,9 +7,7 @@ import inspect
 from collections.abc import Callable
 from functools import wraps
 from types import TracebackType
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.client.errors import GarbageTruckError
 

@@ -9,7 +9,7 @@ Invariants:
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.base.units import MS_PER_S, NS_PER_S
 from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, RETRY_DELAY_S_MIN, CallBackoff
@@ -33,7 +33,6 @@ from garbagetruck.client.world import World, user_at_host
 from garbagetruck.v1.erasure_pb2 import CancelErasureRequest, EraseRequest, GetErasureRequest, Thing
 from garbagetruck.v1.temporary_pb2 import FindOwnerRequest, FindOwnerResponse, Place
 
-T = TypeVar("T")
 Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 """Runs a call on the client's thread, and either awaits its result or blocks for it."""
 
@@ -66,7 +65,7 @@ class Deadline:
     until_ns: int
 
     @classmethod
-    def after(cls, world: World, seconds: float) -> "Deadline":
+    def after(cls, world: World, seconds: float) -> Deadline:
         return cls(world, world.boottime_ns() + round(seconds * NS_PER_S))
 
     @property
@@ -74,7 +73,7 @@ class Deadline:
         return max(0.0, (self.until_ns - self.world.boottime_ns()) / NS_PER_S)
 
 
-def _run_here(work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+def _run_here[T](work: Coroutine[Any, Any, T]) -> Awaitable[T]:
     return work
 
 
@@ -104,7 +103,7 @@ class Erasing:
         """Do what `Truck.erase` describes, on the calling thread."""
         connection = self._caller.connection
 
-        async def block_for(work: Coroutine[Any, Any, T]) -> T:
+        async def block_for[T](work: Coroutine[Any, Any, T]) -> T:
             return connection.run_blocking(work)
 
         deadline = self.start_deadline(_parse_timeout_s(timeout))

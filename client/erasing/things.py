@@ -60,7 +60,7 @@ def _find_place_of_text(text: str) -> Place | None:
         return None
     try:
         location = places.parse_location(text, "thing")
-    except (InvalidArgument, FileNotFoundError):  # The text is only a name, or the current folder is gone.
+    except InvalidArgument, FileNotFoundError:  # The text is only a name, or the current folder is gone.
         return None
     return _find_place(location)
 

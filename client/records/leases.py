@@ -16,9 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Any, Literal, final
-
-from typing_extensions import override
+from typing import Any, Literal, final, override
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
 """An immutable empty mapping, the default for `labels` arguments."""

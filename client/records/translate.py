@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache
 from operator import attrgetter
 from types import NoneType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
@@ -38,7 +38,6 @@ from garbagetruck.v1 import (
 
 INT64_MAX = (1 << 63) - 1
 
-RecordT = TypeVar("RecordT")
 
 # -- Requests ----------------------------------------------------------------------------------------------------------
 
@@ -99,7 +98,7 @@ def write_cleanup_to_message(cleanup: records.Cleanup, message: cleanup_spec_pb2
         parameters = message.parameters
         for key, value in cleanup.parameters.items():
             parameters[key] = value
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         build_cleanup_message(cleanup)  # This raises an `InvalidArgument` that names the invalid field.
         raise
 
@@ -180,13 +179,13 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
 """The functions that compute a field from the whole message, by (record type, field name)."""
 
 
-def record_from_message(kind: type[RecordT], message: Message) -> RecordT:
+def record_from_message[RecordT](kind: type[RecordT], message: Message) -> RecordT:
     """Convert a protobuf message, including its nested messages, to a record of type `kind`."""
     record: RecordT = _build_converter(cast("type", kind), message.DESCRIPTOR)(message)
     return record
 
 
-def records_from_messages(kind: type[RecordT], messages: Iterable[Message]) -> tuple[RecordT, ...]:
+def records_from_messages[RecordT](kind: type[RecordT], messages: Iterable[Message]) -> tuple[RecordT, ...]:
     return tuple(record_from_message(kind, each) for each in messages)
 
 

@@ -68,7 +68,7 @@ async def _renew_with_retries(state: SessionState, registration: Registration, r
     while state.needs_heartbeat():
         try:
             await registration.renew(registration.call_timeout_s())
-        except (SessionEnded, SessionNotFound):
+        except SessionEnded, SessionNotFound:
             raise
         except GarbageTruckError as error:
             registration.stream.reopen_after_failure()

@@ -10,9 +10,7 @@ import asyncio
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
 from functools import partial
 from types import TracebackType
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
@@ -349,7 +347,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         self._tracked.kept_as = kept_as
 
     @override
-    def _recreate_cm(self) -> "Block":
+    def _recreate_cm(self) -> Block:
         """Return a new block with the same arguments.
 
         When a block is used as a decorator, `AsyncContextDecorator` calls this for each call of the decorated function.

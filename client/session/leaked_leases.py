@@ -73,7 +73,7 @@ class LeakedLeases:
         """
         try:
             yield
-        except (Refused, Unavailable):
+        except Refused, Unavailable:
             raise
         except BaseException:
             self.record_unknown_acquires(*request_ids)
@@ -111,7 +111,7 @@ class LeakedLeases:
         """
         try:
             answer = await self._calls.release_by_request_ids(self._session_id, request_ids, within_s)
-        except (InvalidArgument, FeatureNotEnabled):
+        except InvalidArgument, FeatureNotEnabled:
             logger.warning(
                 "session %s: an unanswered acquire may have created a lease that lasts until the session ends; "
                 "releasing such a lease needs a cluster of version 0.3 or later",

@@ -178,7 +178,7 @@ class Registration:
                     break
                 try:
                     await self._recovery.recover(self._state.tracked.values())
-                except (SessionEnded, SessionNotFound):
+                except SessionEnded, SessionNotFound:
                     continue  # The new session has expired too. The next renewal handles that.
                 if incarnation.follows(self._last_synced[1]):
                     await self._repeat_releases()

@@ -11,9 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import TracebackType
-from typing import Literal, Self
-
-from typing_extensions import override
+from typing import Literal, Self, override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import Leases, One, lease_id_of

@@ -9,9 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, cast, override
 
 from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import may_block_this_thread
@@ -26,8 +24,6 @@ from garbagetruck.client.temporary.places import Location
 from garbagetruck.client.temporary.state import BlockState, Held, Terms
 from garbagetruck.client.temporary.using import is_ticket  # noqa: F401 - earlier releases defined it here
 from garbagetruck.v1.temporary_pb2 import Place
-
-T = TypeVar("T")
 
 
 class AsyncTemporary(Protocol):
@@ -365,7 +361,7 @@ class Temporary(ShortTracebacks, ABC):
         steps = partial(end_ticket.run, block)
         return cast("None", self._run_or_return_coroutine(block.calls.add("end_ticket"), steps))
 
-    def _run_or_return_coroutine(self, call: Call, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+    def _run_or_return_coroutine[T](self, call: Call, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
         """Run `steps` and track its progress in `call`. If the caller will await, return the coroutine instead."""
 
         async def run() -> T:

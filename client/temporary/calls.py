@@ -9,9 +9,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass
 from enum import Flag, auto
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, Self, cast
 
 POLL_S = 0.005
 
@@ -114,7 +112,7 @@ def has_running_loop() -> bool:
     return True
 
 
-def run_without_loop(steps: Coroutine[Any, Any, T]) -> T:
+def run_without_loop[T](steps: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, without an event loop, and return its result."""
     try:
         steps.send(None)

@@ -50,7 +50,7 @@ NESTING_BYTES_MAX = 400
 The paths of a deep tree would otherwise be too long for the system, and too deep for Python's stack.
 """
 
-_OPEN: dict[str, "FallbackThing"] = {}
+_OPEN: dict[str, FallbackThing] = {}
 """The files and folders with `fallback=True` that are in use in this process, by real path.
 
 Any thread may change this.

@@ -42,7 +42,7 @@ async def run(block: BlockState, ttl_ms: int, timeout: float | None) -> str:
         if writing:
             block.leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
             buffers.flush(writing)  # this stays on the caller's thread, because text files are not thread-safe
-    except (Refused, Unavailable, LeaseLost):
+    except Refused, Unavailable, LeaseLost:
         raise
     except BaseException:
         if block.lease_block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire

@@ -59,5 +59,5 @@ async def _release_lease_and_keep(block: BlockState, lease: Lease, timeout: floa
         raise lease.loss()
     try:
         await block.session.release(lease, keep_resource=True, timeout=timeout)
-    except (LeaseEnded, LeaseNotFound):
+    except LeaseEnded, LeaseNotFound:
         raise lease.loss() from None

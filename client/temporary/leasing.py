@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import nullcontext, suppress
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.base.roots import DRAWN_NAME, TEMPORARY_HOLDER
@@ -55,8 +55,6 @@ from garbagetruck.v1.temporary_pb2 import (
     KeepResponse,
     Place,
 )
-
-T = TypeVar("T")
 
 CACHED_FOLDERS_MAX = 1_024
 CONCURRENT_CALLS_MAX = 64
@@ -110,7 +108,7 @@ class Leasing:
         self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
         self._answered_s = 0.0
 
-    async def _deduplicate_concurrent_call(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _deduplicate_concurrent_call[T](self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `call`, or wait for the running call that has the same `key`, and return or raise its outcome.
 
         Without this, thousands of blocks that begin together would each queue an identical request.
@@ -130,7 +128,7 @@ class Leasing:
             raise copy(error) from error.__cause__
         return cast("T", task.result())
 
-    async def _call_with_concurrency_limit(
+    async def _call_with_concurrency_limit[T](
         self, call: Callable[[], Awaitable[Reply[T]]], timeout: float | None = None
     ) -> T:
         """Make a call of TemporaryService once fewer than `CONCURRENT_CALLS_MAX` are running, and return its response.
@@ -205,7 +203,7 @@ class Leasing:
 
     # -- Keeps ---------------------------------------------------------------------------------------------------------
 
-    async def _retry_through_outage(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
+    async def _retry_through_outage[T](self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
         """Await `call`. If `timeout` is None, retry it with backoff for as long as the cluster is unreachable."""
         backoff = CallBackoff(self.caller.world.random)
         while True:
@@ -351,7 +349,7 @@ class Leasing:
             note(session, block)
             try:
                 await block.__aenter__()
-            except (SessionEnded, SessionNotFound, SessionLost):
+            except SessionEnded, SessionNotFound, SessionLost:
                 if self._sessions.get(ttl_s) is session:
                     del self._sessions[ttl_s]  # the session's heartbeat gets the same error, and stops
                 if is_last:
@@ -365,7 +363,7 @@ class Leasing:
             joins_other_block = ttl_s in self._shared_calls
             try:
                 await self._deduplicate_concurrent_call(ttl_s, partial(self._open_session, ttl_s, ticket))
-            except (StorageLow, MemoryLow, QuotaExceeded):
+            except StorageLow, MemoryLow, QuotaExceeded:
                 if not (ticket and joins_other_block):  # A ticket passes these limits, but only in its own request.
                     raise
         return self._sessions[ttl_s]

@@ -7,13 +7,11 @@ so it never suspends and needs no event loop.
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.client.connection import Connection
 from garbagetruck.client.connection.outage import BriefWait
 from garbagetruck.client.temporary.calls import has_running_loop
-
-T = TypeVar("T")
 
 
 class Runner:
@@ -31,13 +29,13 @@ class Runner:
         """Return True if the program awaits the steps: under `async with`, on a thread that has an event loop."""
         return self.is_async and has_running_loop()
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
         if self.brief_wait:
             work = self.brief_wait.run(work)
         return await self._connection.run(work) if self.may_suspend() else self._connection.run_blocking(work)
 
-    async def run_on_disk(
+    async def run_on_disk[T](
         self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
     ) -> T:
         """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""

@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.in_use import Lock
 from garbagetruck.client.connection.process import is_forked

@@ -20,7 +20,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from garbagetruck.base.hosts import HostError, ensure_host_id, fingerprint_root_folder, host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S, NS_PER_US
@@ -48,9 +47,6 @@ from garbagetruck.client.worker.tasks import (
 )
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
-
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
 
 CONCURRENCY_DEFAULT = 8
 CONCURRENCY_MAX = 100
@@ -143,7 +139,7 @@ def _stop_before_client_closes(client: Connection, stopping: asyncio.Event) -> I
         ended.set_result(None)
 
 
-class _GroupSender(Generic[ItemT, ResultT]):
+class _GroupSender[ItemT, ResultT]:
     """Sends items in groups, one group at a time.
 
     An item is sent immediately if no group is in flight, and otherwise with the next group. While `expects_more`

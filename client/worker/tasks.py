@@ -22,7 +22,7 @@ from itertools import starmap
 from numbers import Integral
 from queue import SimpleQueue
 from subprocess import CompletedProcess, Popen
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from garbagetruck.base.printing import truncate_message
@@ -34,7 +34,6 @@ from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
-T = TypeVar("T")
 _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 
 TEXT_CHARACTERS_MAX = 512
@@ -284,7 +283,7 @@ class Threads:
         self._count = 0
         self._busy = 0
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run `call` on a thread of the pool, and return its result."""
         ended: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         if self._busy == self._count:

@@ -111,7 +111,7 @@ def _validate_tls_files(tls: ApiTls, chain: bytes, key: bytes, authority: bytes 
         parse_authorities(authority)  # This is called only to raise if the CA file is invalid.
         problem = f"api_tls.key: {tls.key} is not a private key in PEM form without a passphrase"
         key_matches = load_pem_private_key(key, None).public_key() == presented[0].public_key()
-    except (ValueError, TypeError, exceptions.UnsupportedAlgorithm):
+    except ValueError, TypeError, exceptions.UnsupportedAlgorithm:
         raise OSError(problem) from None
     if not key_matches:
         raise OSError(f"api_tls.key: {tls.key} is not the key of {tls.certificate}")
@@ -142,7 +142,7 @@ def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
     hosts = [str(each.value) for each in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     try:
         extensions = [each.value for each in leaf.extensions]
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         extensions = []
     for each in extensions:
         # The test handshake would miss a wrong key usage, because its client trusts this certificate directly.
@@ -168,7 +168,7 @@ def is_valid_server_certificate(chain: bytes) -> bool:
         now_ms = time.time_ns() // 1_000_000
         usages = [each.value for each in leaf.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
         in_date = not build_chain(read_certificates(chain), []).first_invalid_certificate(now_ms)
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return False
     return in_date and all(x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
 
@@ -194,7 +194,7 @@ def require_overlap_with_saved_authorities(authorities: bytes, copy: Path) -> No
     """
     try:
         has_common_authority = bool(parse_authorities(copy.read_bytes()).keys() & parse_authorities(authorities).keys())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         has_common_authority = True
     if not has_common_authority:
         raise OSError(
@@ -269,7 +269,7 @@ def parse_client_certificate(chain: bytes, authorities: bytes | None) -> ClientC
             (), path.expires_ms, authority_missing=not path.links[-1].is_trusted, validities=path.validities
         )
         names = presented[0].extensions.get_extension_for_class(x509.SubjectAlternativeName)
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return found
     uris = names.value.get_values_for_type(x509.UniformResourceIdentifier)
     return found._replace(proofs=certificate_proofs(uris, names.value.get_values_for_type(x509.DNSName)))

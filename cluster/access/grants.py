@@ -89,7 +89,7 @@ class Grant:
     cleanups: tuple[str, ...] = ()
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
-    longer: tuple["Grant", ...] = field(default=(), repr=False)
+    longer: tuple[Grant, ...] = field(default=(), repr=False)
     """The other grants that may lease, and whose names are this grant's name plus a dash and a suffix.
 
     They are listed so that a grant `web` cannot use the default holder names of a grant `web-api`. The field is empty

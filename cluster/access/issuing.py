@@ -174,7 +174,7 @@ def _find_issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
 def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

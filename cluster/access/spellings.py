@@ -50,7 +50,7 @@ class Spellings:
     def _stores_with_prefix(self) -> list[StoreRecord]:
         return [each for stores in self.stores.values() for each in stores if each.prefix]
 
-    def with_resolved_symlinks(self, grants: Grants) -> "Spellings":
+    def with_resolved_symlinks(self, grants: Grants) -> Spellings:
         """Return a copy in which the symlinks in the paths of these grants are resolved. This does blocking I/O."""
         paths = {entry: _extract_file_path(entry) for each in grants.by_name.values() for entry in each.cleanups}
         return replace(self, routes={entry: self.trace_symlinks(path) for entry, path in paths.items() if path})

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import msgspec
 
@@ -45,9 +44,6 @@ from garbagetruck.cluster.references import NoReferences, References
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.v1 import error_pb2, header_pb2
-
-OutcomeT = TypeVar("OutcomeT", bound=Outcome)
-OperationT = TypeVar("OperationT", bound=WithCaller)
 
 STALE = header_pb2.READ_CONSISTENCY_STALE
 ITEMS_PER_SLICE = 64
@@ -145,7 +141,7 @@ class Backend:
     last_heard: dict[str, NodeStatus] = field(default_factory=dict)
     """The last status that each current member has reported, by node id."""
     batches: BatchRoom = field(default_factory=BatchRoom)
-    session_streams: set["Call"] = field(default_factory=set, init=False)
+    session_streams: set[Call] = field(default_factory=set, init=False)
     """The open `AttachSession` calls. They have a separate limit, and a stopping node does not wait for them."""
     worker_machines: dict[str, tuple[float, set[str]]] = field(default_factory=dict, init=False)
     """A cache of the leader's answers about which machines a host's workers run on.
@@ -222,7 +218,7 @@ class Call:
         """
         return self.rights.grant.name or claimed
 
-    def with_certificate_expiry(self, operation: OperationT) -> OperationT:
+    def with_certificate_expiry[OperationT: WithCaller](self, operation: OperationT) -> OperationT:
         """Return the operation with the expiry time of the caller's client certificate added, if the caller has one.
 
         Once the certificate has expired, the caller cannot even connect, and looks like a program that has died. The
@@ -272,7 +268,7 @@ class Call:
         if not self.node.has_caught_up():
             await self.read()
 
-    async def submit(self, operation: ClientOperation, expected: type[OutcomeT]) -> OutcomeT:
+    async def submit[OutcomeT: Outcome](self, operation: ClientOperation, expected: type[OutcomeT]) -> OutcomeT:
         """Validate and commit one operation, and return its outcome. Raise `CallError` if it is refused."""
         self.check(operation)
         if operation.namespace:
@@ -351,7 +347,7 @@ class Call:
             header.age_ms = view.age_ms if view.age_ms >= 0 else max(view.clock_ms, 1)
 
 
-def expect_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
+def expect_outcome[OutcomeT: Outcome](outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
     """Return the outcome as the expected type. Raise `CallError` if it is a refusal."""
     if isinstance(outcome, Refused):
         raise errors.from_refusal(outcome)

@@ -215,7 +215,7 @@ async def _fetch_member_status(call: Call, member: MemberRecord, *, check: bool)
     try:
         async with asyncio.timeout(None if is_own else timeout_s):
             status = await call.node.peers.fetch_status(member, check_s=timeout_s / 2 if check else 0.0)
-    except (PeerUnreachable, TimeoutError):
+    except PeerUnreachable, TimeoutError:
         return None
     return status if status.node_id == member.id else None
 

@@ -10,7 +10,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.gateway import Gateway
@@ -18,8 +17,6 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import Event
 from garbagetruck.v1 import event_pb2
-
-K = TypeVar("K")
 
 EVENTS_PER_SLICE = 400
 """The most events in one response.
@@ -139,7 +136,7 @@ class EventFeed:
                 self._scanned = machine.event_index
 
 
-def _get_or_compute(cache: OrderedDict[K, bytes], key: K, make: Callable[[], bytes], most: int) -> bytes:
+def _get_or_compute[K](cache: OrderedDict[K, bytes], key: K, make: Callable[[], bytes], most: int) -> bytes:
     """Return `cache[key]`, and compute it with `make` on a miss. Beyond `most` entries, evict the oldest."""
     found = cache.get(key)
     if found is None:

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -59,9 +59,6 @@ from garbagetruck.cluster.machine.records.outcomes import (
 )
 from garbagetruck.cluster.machine.records.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
-
-R = TypeVar("R")
-ItemsT = TypeVar("ItemsT", bound=LeasesReleased | LeasesRenewed | SessionsRenewed)
 
 MESSAGES_AHEAD_MAX = 32
 """The most messages that are read ahead on one keep-alive stream. Beyond this, the sender has to wait."""
@@ -403,7 +400,9 @@ def _mask_denied_ids(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tup
     return tuple(NO_ID if position in denied else each for position, each in enumerate(ids)) if denied else ids
 
 
-def _merge_denied_refusals(outcome: ItemsT, denied: Mapping[int, Refused]) -> ItemsT:
+def _merge_denied_refusals[ItemsT: LeasesReleased | LeasesRenewed | SessionsRenewed](
+    outcome: ItemsT, denied: Mapping[int, Refused]
+) -> ItemsT:
     """Return the outcome of a batch call with the access refusals in `denied` filled in at their positions.
 
     The denied ids were sent to the state machine as the placeholder `NO_ID`, whose refusals are replaced here.
@@ -873,7 +872,7 @@ async def _prepare_stream_renewal(
     return await _prepare_renewal(call, kind(call.entered_ms, call.namespace, ids), field)
 
 
-async def _serve_keep_alive_stream(
+async def _serve_keep_alive_stream[R](
     call: Call,
     requests: AsyncIterator[Any],
     field: str,

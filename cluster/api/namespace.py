@@ -1,6 +1,6 @@
 """NamespaceService: lists, reads, sets and deletes namespaces."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.message import Message
@@ -15,8 +15,6 @@ from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings,
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetNamespace
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.v1 import namespace_pb2
-
-R = TypeVar("R", bound=msgspec.Struct)
 
 
 async def list_namespaces(
@@ -140,7 +138,7 @@ def _read_appended_settings(request: namespace_pb2.NamespaceServiceSetRequest) -
     return values
 
 
-def _copy_set_fields(blank: R, section: str, message: Message, given: list[str]) -> R:
+def _copy_set_fields[R: msgspec.Struct](blank: R, section: str, message: Message, given: list[str]) -> R:
     """Return a copy of `blank` with the fields that are set in `message`, and append their names to `given`."""
     fields = [field.name for field, _ in message.ListFields() if field.name in blank.__struct_fields__]
     given += [f"{section}.{field}" for field in fields]

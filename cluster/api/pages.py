@@ -8,7 +8,6 @@ Invariant: rows that the caller may not see affect neither where a page ends nor
 
 import base64
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import msgspec
 import xxhash
@@ -17,9 +16,6 @@ from google.protobuf.message import Message
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.machine.reads import Page
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 PAGE_SIZE_DEFAULT = 100
 PAGE_SIZE_MAX = 1_000
@@ -118,7 +114,7 @@ def _hash_filters(request: Message) -> int:
     return xxhash.xxh3_64_intdigest(name + b"\0" + filters.SerializeToString(deterministic=True))
 
 
-async def read_page(
+async def read_page[T, M: Message](
     call: Call,
     scanned: str,
     find: Callable[[int, int], Page[T]],
@@ -152,7 +148,7 @@ async def read_page(
         await call.node.budget.wait("lists")
 
 
-def build_messages_within_size_limit(
+def build_messages_within_size_limit[T, M: Message](
     items: Iterable[T], build_message: Callable[[T], M], number_of: Callable[[T], int], after: int
 ) -> tuple[list[M], int]:
     """Convert as many items to messages as fit into one response under gRPC's default limit of 4 MiB.

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sized
 from itertools import islice
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -140,7 +140,6 @@ def _check_labels(labels: Mapping[str, str]) -> None:
 
 # -- Requests as bytes -------------------------------------------------------------------------------------------------
 
-M = TypeVar("M", bound=Message)
 
 SEARCHED_FIELDS_MAX = 15_000
 """The most fields of a raw message that are scanned in Python, because the scan blocks the main loop.
@@ -170,7 +169,7 @@ class _Fault(NamedTuple):
     is_count: bool = False
 
 
-def build_parser(kind: type[M]) -> Callable[[bytes], M]:
+def build_parser[M: Message](kind: type[M]) -> Callable[[bytes], M]:
     """Return a function that parses and validates a serialized request, and raises `CallError` if it is invalid.
 
     The error is INVALID_ARGUMENT. Without this, grpc.aio would answer a malformed message with UNKNOWN, and log a

@@ -77,7 +77,7 @@ class Match:
         root_id = store.root_id if store else root.id
         return temporary_pb2.Place(root=root.location, path=self.path, root_id=root_id, host=host, handler=self.handler)
 
-    def child(self, name: str) -> "Match":
+    def child(self, name: str) -> Match:
         return replace(self, path=f"{self.path}/{name}" if self.path else name)
 
     def path_parameter_name(self, *, is_folder: bool) -> str:

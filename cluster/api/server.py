@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from contextlib import aclosing
 from functools import cache, partial
 from operator import methodcaller
-from typing import Any, TypeAlias
+from typing import Any, override
 
 import grpc
 import structlog
@@ -24,7 +24,6 @@ from grpc import aio
 from grpc_health.v1 import health_pb2
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection
-from typing_extensions import override
 
 from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.cluster.access.certificates import Certificates
@@ -59,8 +58,8 @@ from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
 from garbagetruck.cluster.gateway import CallObserver
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 
-Context: TypeAlias = aio.ServicerContext[Any, Any]
-Row: TypeAlias = tuple[Callable[[Any, Any], Any], Right]
+type Context = aio.ServicerContext[Any, Any]
+type Row = tuple[Callable[[Any, Any], Any], Right]
 
 PACKAGE = "garbagetruck.v1"
 ANY_GRANT = Right((), Scope.ANYWHERE)
@@ -461,7 +460,7 @@ class ApiServer:
         if self._draining and not (self._calls or self._streams or self._renewals or self._renewal_streams):
             self._idle.set()
 
-    async def _send_stream(self, call: Call, responses: AsyncGenerator[Any, None], context: Context) -> Any:
+    async def _send_stream(self, call: Call, responses: AsyncGenerator[Any], context: Context) -> Any:
         """Send a stream's responses until they end. Raise `Draining` if the server drains (stops serving calls) first.
 
         A drain never interrupts a write, because gRPC sends no status while a write is pending, and the client would

@@ -82,7 +82,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
             async with aclosing(_run_session_stream(call, request, stream)) as responses:
                 async for response in responses:
                     yield response
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             if not call.node.stream_closes.is_stopped:
                 own_streams.record_stream_end(stream_id)
             if not call.has_deadline:  # A gRPC deadline can end the stream although the program still runs.
@@ -92,7 +92,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
 
 async def _run_session_stream(
     call: Call, request: AttachSessionRequest, stream: Watched
-) -> AsyncGenerator[AttachSessionResponse, None]:
+) -> AsyncGenerator[AttachSessionResponse]:
     """Yield keep-alive responses, and renew the session whenever that is due, until the session has ended."""
     loop = asyncio.get_running_loop()
     respond_at_s = 0.0

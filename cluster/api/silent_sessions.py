@@ -45,7 +45,7 @@ async def _query_stream_state(call: Call, node_id: str, session_id: str, stream_
     try:
         async with asyncio.timeout(min(ASK_S_MAX, call.timeout_s / 2)):
             return await call.node.streams.query_stream_state(node_id, session_id, stream_id)
-    except (PeerUnreachable, TimeoutError):
+    except PeerUnreachable, TimeoutError:
         return None
 
 

@@ -59,7 +59,7 @@ def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     try:
         body = base64.urlsafe_b64decode(f"{text.removeprefix(TICKET_PREFIX)}==")[CHECKSUM_BYTES:]
         fields = msgspec.structs.asdict(msgspec.msgpack.decode(body, type=Ticket))
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         raise errors.invalid("ticket", f"is incomplete; {remedy}") from None
     secret = fields.pop("secret")
     place = temporary_pb2.Place(**fields)

@@ -8,7 +8,7 @@ much as setting any other.
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, repeat
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -46,12 +46,10 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.outcomes import LeaseView
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
-M = TypeVar("M", bound=Message)
-
 # -- Shared fields -----------------------------------------------------------------------------------------------------
 
 
-def build_message(kind: type[M], *records: object, **given: Any) -> M:
+def build_message[M: Message](kind: type[M], *records: object, **given: Any) -> M:
     """Build a protobuf message by copying the records' attributes to the fields of the same name.
 
     A later record overrides an earlier one, and `given` overrides all records. This is too slow for long lists.

@@ -19,10 +19,10 @@ from contextlib import suppress
 from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
+from typing import override
 
 import msgspec
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.printing import printable, truncate_message
 from garbagetruck.base.roots import TemporaryRoot
@@ -206,9 +206,9 @@ async def _find_presence(handler: Handler, parameters: Mapping[str, str]) -> Pre
     """Do the work of `CleanupResolver.inspect_target` with a handler that is enabled."""
     try:
         found = await observe_one(handler, ObserveCall(parameters=parameters, witness=None))
-    except (Retained, Locked):
+    except Retained, Locked:
         return Presence.FILE
-    except (InvalidParametersError, Keep):
+    except InvalidParametersError, Keep:
         return Presence.UNKNOWN
     except (ObservationError, NotYet, WrongStore) as error:
         if isinstance(error, ObservationError) and error.of_target:

@@ -141,7 +141,7 @@ class Registered:
     files: tuple[str, ...] = ()
     """The files whose change triggers a reload of the handler, from its `watched_files`."""
 
-    def has_same_options(self, other: "Registered | None") -> bool:
+    def has_same_options(self, other: Registered | None) -> bool:
         """Return True if `other` has the same kind and options, so that the two differ at most in their limits.
 
         The order of the options counts, because the order of roots matters.
@@ -602,7 +602,7 @@ class HandlerRegistry:
     # -- changes while the node runs --------------------------------------------------------------------------
 
     async def replace_handlers(
-        self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
+        self, wanted: HandlerRegistry, check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
     ) -> None:
         """Replace the running handlers with those of `wanted`, a registry that has not been started.
 
@@ -628,7 +628,7 @@ class HandlerRegistry:
             raise
         self._swap_handlers(wanted, renewed, serving={name for name, problem in problems.items() if not problem})
 
-    def _find_handlers_to_recreate(self, wanted: "HandlerRegistry", renew: Collection[str]) -> dict[str, Registered]:
+    def _find_handlers_to_recreate(self, wanted: HandlerRegistry, renew: Collection[str]) -> dict[str, Registered]:
         """Return the handlers of `wanted` that need a new instance, by name.
 
         All `file` handlers share one table of roots, so they are all recreated if any of them changes.
@@ -654,7 +654,7 @@ class HandlerRegistry:
             raise WorseReplacementError(name, problem)
 
     def _swap_handlers(
-        self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]
+        self, wanted: HandlerRegistry, renewed: Mapping[str, Registered], serving: Container[str]
     ) -> None:
         """Switch to the handlers of `wanted`, and retire the replaced ones in the background.
 

@@ -256,7 +256,7 @@ class RootWatch:
             is_clear = await self._read_and_update_progress(root)
         except OperatingError:
             first_index = -1  # a sign of lost writes may not have been recorded, so the root must stay unchecked
-        except (RootChangedError, FileNotFoundError):
+        except RootChangedError, FileNotFoundError:
             root.lacks_file = False  # the next check retries, and the registry reports a root that has changed
         except (OSError, ValueError) as error:
             root.lacks_file = False

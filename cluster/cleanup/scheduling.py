@@ -14,13 +14,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from garbagetruck.base.pacing import TokenBucket
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
-
-T = TypeVar("T")
 
 REMEMBERED_MIN = 64
 """`Turns` forgets idle namespaces once it tracks more than twice the number of active ones, plus this many."""
@@ -47,7 +44,7 @@ class Turns:
         """Return the handler names sorted so that the least recently served comes first."""
         return sorted(names, key=lambda name: self._handlers.get(name, 0))
 
-    def iter_in_fair_order(
+    def iter_in_fair_order[T](
         self, handler: str, waiting: Mapping[str, Iterator[T]], more: Callable[[], bool]
     ) -> Iterator[T]:
         """Yield the items that `waiting` has for each namespace, in fair order, while `more` returns True.

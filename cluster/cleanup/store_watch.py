@@ -14,9 +14,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry

@@ -19,10 +19,9 @@ import contextlib
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
@@ -39,7 +38,6 @@ STOP_S_MAX = 2.0
 MakeThread = Callable[[Callable[[], None], str], threading.Thread]
 """A function that takes a target and a name, and returns a daemon thread that has not been started."""
 
-AnswerT = TypeVar("AnswerT")
 
 _log = structlog.get_logger(__name__)
 
@@ -175,7 +173,7 @@ class OnOwnLoop(_Wrapper):
         except StuckError as error:
             return error.result(untouched=True)
 
-    async def _call_on_plug_in_loop(self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
+    async def _call_on_plug_in_loop[AnswerT](self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
         """Run `work` on the plug-in's loop, and await its result."""
         assert self._loop is not None, "the plug-in's event loop must have been started"
         left = len(self._unfinished_calls) - self._awaited
@@ -248,7 +246,7 @@ async def _probe_if_supported(plug_in: Handler) -> None:
         await answer
 
 
-class _Call(Generic[AnswerT]):
+class _Call[AnswerT]:
     """One call to a plug-in, which runs on the plug-in's event loop and is awaited on the node's loop."""
 
     def __init__(self, work: Callable[[], Awaitable[AnswerT]]) -> None:
@@ -256,7 +254,7 @@ class _Call(Generic[AnswerT]):
         self._work = work
         self._task: asyncio.Task[AnswerT] | None = None
 
-    def begin(self, unfinished: "set[_Call[Any]]") -> None:
+    def begin(self, unfinished: set[_Call[Any]]) -> None:
         """Start the call on the plug-in's loop, unless it was cancelled meanwhile."""
         if self.answer.cancelled():
             unfinished.discard(self)
@@ -280,7 +278,7 @@ class _Call(Generic[AnswerT]):
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the call has ended
             loop.call_soon_threadsafe(self._task.cancel)
 
-    def _on_task_done(self, unfinished: "set[_Call[Any]]") -> None:
+    def _on_task_done(self, unfinished: set[_Call[Any]]) -> None:
         """Copy the task's result to the future that the node awaits. Runs on the plug-in's loop."""
         unfinished.discard(self)
         assert self._task is not None, "the call's task must have been created"

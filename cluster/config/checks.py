@@ -6,8 +6,7 @@ change, what it conflicts with, and a value that would work. It never contains a
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.printing import printable

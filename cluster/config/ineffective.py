@@ -7,7 +7,7 @@ on by default is reported only if it is off.
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.cluster.config.checks import Problem
 from garbagetruck.cluster.config.effects import HANDLER_LIMITS, SETTINGS, find_option_needs
@@ -16,8 +16,6 @@ from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.config.tables import handler_to_table
 from garbagetruck.cluster.handlers.effects import Need, Table
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-
-SubjectT = TypeVar("SubjectT")
 
 _RESTART = Need[NodeSettings](
     is_met=lambda _: False, because="the node still runs with the settings of its start", remedy="restart the node"
@@ -84,7 +82,7 @@ def _asks_for_something(key: str, value: object) -> bool:
     return not value if key in _ON_BY_DEFAULT else bool(value)
 
 
-def _find_unmet(needs: Sequence[Need[SubjectT]], subject: SubjectT) -> Need[SubjectT] | None:
+def _find_unmet[SubjectT](needs: Sequence[Need[SubjectT]], subject: SubjectT) -> Need[SubjectT] | None:
     return next((each for each in needs if not each.is_met(subject)), None)
 
 

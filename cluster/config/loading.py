@@ -20,9 +20,7 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
-
-from typing_extensions import override
+from typing import Any, get_args, get_type_hints, override
 
 from garbagetruck.base import pods
 from garbagetruck.base.files import path_exists, path_is_file
@@ -105,7 +103,7 @@ class LoadedSettings:
     warnings: tuple[str, ...]
     files: tuple[Path, ...]
     """The configuration files to watch for changed handlers. Empty if one is a pipe, which cannot be read again."""
-    read_again: Callable[[], "LoadedSettings"] = field(compare=False, repr=False)
+    read_again: Callable[[], LoadedSettings] = field(compare=False, repr=False)
     """A blocking function that reloads the settings from the same sources, or raises `SettingsError`."""
 
     def format_values(self) -> Iterator[tuple[str, str, Origin]]:

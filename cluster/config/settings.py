@@ -13,9 +13,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
-
-from typing_extensions import override
+from typing import Annotated, override
 
 from garbagetruck.base.namespace_settings import GRACE_MS_MAX
 from garbagetruck.base.units import DAY_MS

@@ -16,9 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.addresses import is_loopback, join_address, split_address
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
@@ -30,7 +28,6 @@ from garbagetruck.storage.postgres.settings import PostgresSettings
 ROUTES_MAX = 64
 HOSTS_MAX = 64
 NAME_LENGTH_MAX = 64
-ValueT = TypeVar("ValueT")
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?", re.ASCII)
 _HOST = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?:\.[A-Za-z0-9-]{1,63})*(?<!-)", re.ASCII)
 _WHOLE = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
@@ -116,7 +113,7 @@ def as_toml(value: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class ValueKind(Generic[ValueT]):
+class ValueKind[ValueT]:
     """The type of a setting's value, with the functions that parse and format it.
 
     `takes` and `bounds` describe the type and its allowed range in docs/reference/configuration.md.

@@ -18,13 +18,10 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from importlib.util import find_spec
-from typing import Generic, TypeVar
 
 from garbagetruck.base import pods
 from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError, ObservationError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-
-T = TypeVar("T")
 
 STOPPED = "the attempt was stopped: it ran out of time, or this node lost leadership"
 RESERVED_PREFIX = ".garbagetruck-"
@@ -104,7 +101,7 @@ def reject_unknown_parameters(parameters: Mapping[str, str], known: Sequence[str
             raise InvalidParametersError(key, "is not a parameter of this handler", remedy)
 
 
-class Replaceable(Generic[T]):
+class Replaceable[T]:
     """A reference-counted handler or connection, which can be replaced while calls are still using it.
 
     The value is closed when its owner has called `release` and the last `use` block has ended. Use an instance on one

@@ -13,11 +13,9 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, Generic, Protocol, Self, TypeVar, cast
+from typing import Any, Protocol, Self, cast
 
-ResultT = TypeVar("ResultT")
-SharedT = TypeVar("SharedT")
-_Waiting = tuple[Callable[[SharedT], Any], "Inbox", int]
+type _Waiting[SharedT] = tuple[Callable[[SharedT], Any], "Inbox", int]
 _Answer = tuple[int, Any, Exception | None]
 
 CALLS_PER_HOP_MAX = 256
@@ -46,15 +44,15 @@ class RunBlocking(Protocol):
     Cancelling the awaiting task may not stop the call, so the call itself has to check whether it may proceed.
     """
 
-    def __call__(self, call: Callable[[], ResultT], /) -> Awaitable[ResultT]: ...
+    def __call__[ResultT](self, call: Callable[[], ResultT], /) -> Awaitable[ResultT]: ...
 
 
-async def run_directly(call: Callable[[], ResultT]) -> ResultT:
+async def run_directly[ResultT](call: Callable[[], ResultT]) -> ResultT:
     """Run a blocking call directly on the event loop. The simulator and tests use this as their `RunBlocking`."""
     return call()
 
 
-def run_in_daemon_thread(call: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
+def run_in_daemon_thread[ResultT](call: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
     """Run a blocking call in a new daemon thread, and return a future for its result.
 
     Use this for rare calls that may hang. It occupies no pool thread, and does not keep the process from exiting.
@@ -79,7 +77,7 @@ class OneAtATime:
         self._run_blocking = run_blocking
         self._latest: asyncio.Future[Any] | None = None
 
-    async def __call__(self, call: Callable[[], ResultT], /) -> ResultT:
+    async def __call__[ResultT](self, call: Callable[[], ResultT], /) -> ResultT:
         while self._latest is not None and not self._latest.done():
             await asyncio.wait([self._latest])
         running = self._latest = asyncio.ensure_future(self._run_blocking(call))
@@ -120,7 +118,7 @@ class Inbox:
         return answers
 
 
-class GatheredCalls(Generic[SharedT]):
+class GatheredCalls[SharedT]:
     """Runs short blocking calls in *hops*. Each hop runs up to `calls_per_hop` calls on one thread.
 
     For a call of a hundred microseconds, switching to a thread would cost more than the call, and a second thread would
@@ -149,7 +147,7 @@ class GatheredCalls(Generic[SharedT]):
         self._hops: dict[_Hop[SharedT], asyncio.Task[None]] = {}
         self._is_start_scheduled = False
 
-    async def __call__(self, call: Callable[[SharedT], ResultT], /) -> ResultT:
+    async def __call__[ResultT](self, call: Callable[[SharedT], ResultT], /) -> ResultT:
         with Inbox() as inbox:
             self.add(call, inbox, 0)
             ((_, result, error),) = await inbox.take()
@@ -179,7 +177,7 @@ class GatheredCalls(Generic[SharedT]):
             task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop_in_thread(hop))
             task.add_done_callback(partial(self._on_hop_done, hop))
 
-    async def _run_hop_in_thread(self, hop: "_Hop[SharedT]") -> None:
+    async def _run_hop_in_thread(self, hop: _Hop[SharedT]) -> None:
         """Run a hop in a thread, and deliver the results.
 
         If the hop is slow, its calls that have not started are put back into the queue.
@@ -209,14 +207,14 @@ class GatheredCalls(Generic[SharedT]):
             raise
         hop.deliver_results()
 
-    def _on_hop_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
+    def _on_hop_done(self, hop: _Hop[SharedT], task: asyncio.Task[None]) -> None:
         del self._hops[hop]
         if not task.cancelled():
             task.exception()  # Mark the exception as retrieved. Every waiting caller has already received an error.
         self._dispatch_waiting_calls()
 
 
-class _Hop(Generic[SharedT]):
+class _Hop[SharedT]:
     """A list of calls that one thread runs in sequence.
 
     `run` is called in that thread, and all other methods on the event loop. The two sides pass calls and outcomes
@@ -266,7 +264,7 @@ class _Hop(Generic[SharedT]):
             inbox.put((number, None, error))
 
 
-def _pop_until_empty(pop: Callable[[], ResultT]) -> Iterator[ResultT]:
+def _pop_until_empty[ResultT](pop: Callable[[], ResultT]) -> Iterator[ResultT]:
     """Yield items by calling a deque's `pop` until the deque is empty. Another thread may pop concurrently."""
     with suppress(IndexError):
         while True:

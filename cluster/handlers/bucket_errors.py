@@ -1,8 +1,7 @@
 """The error of a request to an object store, and what it means for a cleanup that has deleted nothing yet."""
 
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, ObservationError
 

@@ -5,16 +5,14 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-SubjectT = TypeVar("SubjectT")
+from typing import Any
 
 ALWAYS = ()
 """The needs of a setting that always has an effect, or whose misuse is an error."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Need(Generic[SubjectT]):
+class Need[SubjectT]:
     """A condition without which a setting has no effect. Its texts are constants, so they cannot show a secret."""
 
     is_met: Callable[[SubjectT], object]

@@ -7,8 +7,7 @@ configuration that passed the check of an earlier release.
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.handlers.interface import Handler
 

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import grpc
 import grpc.aio
@@ -28,7 +28,6 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from typing_extensions import override
 
 from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.handlers import STOPPED, Replaceable, services

@@ -27,13 +27,12 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, override
 from urllib.parse import quote, unquote, urlsplit
 
 import aiohttp
 import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
-from typing_extensions import override
 from yarl import URL
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, Replaceable, services
@@ -631,7 +630,7 @@ async def _read_body_start(response: aiohttp.ClientResponse) -> bytes:
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             return await response.content.read(ANSWER_BYTES_MAX)
-    except (TimeoutError, aiohttp.ClientError):
+    except TimeoutError, aiohttp.ClientError:
         return b""
 
 

@@ -232,7 +232,7 @@ class CleanupResult:
     """The number of bytes that this attempt deleted or moved to the trash, or None if unknown."""
 
     @classmethod
-    def done(cls, *, removed_bytes: int | None = None, because: str = "") -> "CleanupResult":
+    def done(cls, *, removed_bytes: int | None = None, because: str = "") -> CleanupResult:
         """Report that this attempt removed the target.
 
         Args:
@@ -242,7 +242,7 @@ class CleanupResult:
         return cls(Verdict.DONE, because[:ERROR_CHARACTERS_MAX], removed_bytes=removed_bytes)
 
     @classmethod
-    def trashed(cls, until_s: float, *, removed_bytes: int | None = None) -> "CleanupResult":
+    def trashed(cls, until_s: float, *, removed_bytes: int | None = None) -> CleanupResult:
         """Report that this attempt, or an earlier one, moved the target to the handler's trash.
 
         The cluster only displays the purge time. The handler must purge the trash itself, and must bypass the trash if
@@ -255,12 +255,12 @@ class CleanupResult:
         return cls(Verdict.DONE, trash_until_s=until_s, removed_bytes=removed_bytes)
 
     @classmethod
-    def already_gone(cls) -> "CleanupResult":
+    def already_gone(cls) -> CleanupResult:
         """Report that the target did not exist. This counts as a success."""
         return cls(Verdict.ALREADY_GONE)
 
     @classmethod
-    def goes_on(cls, left: str = "", *, removed_bytes: int | None = None) -> "CleanupResult":
+    def goes_on(cls, left: str = "", *, removed_bytes: int | None = None) -> CleanupResult:
         """Report that this attempt removed a part of the target. The next attempt starts immediately.
 
         Use this only after making progress. If the attempt removed nothing, use `failed`.
@@ -274,7 +274,7 @@ class CleanupResult:
     @classmethod
     def accepted(
         cls, because: str, *, again_in_s: float | None = None, put_off: bool = False, untouched: bool = False
-    ) -> "CleanupResult":
+    ) -> CleanupResult:
         """Report that the remote system has accepted or deferred the request, and may remove the target at any time.
 
         The resource stays blocked, and `clean` is called again with the same idempotency key. If the target is gone by
@@ -304,7 +304,7 @@ class CleanupResult:
         of_target: bool = False,
         untouched: bool = False,
         removed_bytes: int | None = None,
-    ) -> "CleanupResult":
+    ) -> CleanupResult:
         """Report that the attempt failed: the target still exists, or its state is unknown.
 
         Args:

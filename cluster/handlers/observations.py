@@ -13,10 +13,9 @@ takes only the parameters, and returns a string. This module translates between 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from typing import Self
+from typing import Self, override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.cluster.handlers.interface import Handler, SizedIdentity
 from garbagetruck.cluster.handlers.witnesses import Witness

@@ -23,11 +23,10 @@ from contextlib import nullcontext
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar, override
 from urllib.parse import SplitResult, urlsplit
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.printing import redact_secrets
 from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_pem
@@ -315,7 +314,7 @@ def _parse_http_date(text: str) -> float | None:
     """Parse a date in any of HTTP's three formats to seconds since 1970. Returns None if it is invalid."""
     try:
         date = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     if not date.tzinfo:
         date = date.replace(tzinfo=UTC)
@@ -476,10 +475,7 @@ class ServiceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     """The non-public networks and addresses that the handler may connect to."""
 
 
-OptionsT = TypeVar("OptionsT", bound=ServiceOptions)
-
-
-class ServiceHandler(ExaminingHandler, Generic[OptionsT]):
+class ServiceHandler[OptionsT: ServiceOptions](ExaminingHandler):
     """The base class of handlers that ask a remote service to delete a path.
 
     The handler cannot check fencing tokens itself, so it fences only if the service compares them.

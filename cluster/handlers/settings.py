@@ -11,7 +11,6 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
@@ -43,8 +42,6 @@ SECRET_IS_INLINE = "a secret must not be written in the configuration itself"  #
 WRITE_SECRET_ELSEWHERE = 'write { file = "/run/secrets/NAME" } or { env = "NAME" }'  # noqa: S105 - a message
 
 _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTALL)
-
-OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 
 
 class HandlerSettingsError(ProblemError, ValueError):
@@ -169,7 +166,9 @@ def serialize_store_options(**values: object) -> str:
     return json.dumps({name: value for name, value in values.items() if value}, sort_keys=True)
 
 
-def read_options(handler: str, options: Mapping[str, object], into: type[OptionsT]) -> OptionsT:
+def read_options[OptionsT: msgspec.Struct](
+    handler: str, options: Mapping[str, object], into: type[OptionsT]
+) -> OptionsT:
     """Convert a handler's options to the struct type `into`. Raises `HandlerSettingsError` if they do not fit it."""
     try:
         return msgspec.convert(dict(options), into)

@@ -359,7 +359,7 @@ def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
     try:
         earlier = read_toml(folder / "n1.toml")
         return options.fresh or earlier["handlers"][_FILE_HANDLER]["directories"] is True
-    except (FileError, KeyError, TypeError):
+    except FileError, KeyError, TypeError:
         return options.fresh or not path_exists(folder / "n1")
 
 
@@ -436,7 +436,7 @@ def _describe_leftover_processes(folder: Path) -> str:
     try:
         content = json.loads((folder / _RUNNING).read_text(encoding="utf-8"))
         pids = [content["supervisor_pid"], *(node["pid"] for node in content["nodes"])]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return ""
     alive = [str(pid) for pid in pids if isinstance(pid, int) and path_exists(Path(f"/proc/{pid}"))]
     return f" (an earlier cluster in this folder has live processes: {', '.join(alive)})" if alive else ""

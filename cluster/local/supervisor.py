@@ -439,7 +439,7 @@ async def _fetch_not_ready_reasons(node: LocalNode) -> str:
         if b" 200 " in status_line:
             return ""
         return ", ".join(json.loads(body)["reasons"])
-    except (OSError, TimeoutError, ValueError, LookupError):
+    except OSError, TimeoutError, ValueError, LookupError:
         return "it does not answer yet"  # the node may still be loading its state from disk
 
 

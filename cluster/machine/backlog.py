@@ -12,7 +12,7 @@ from garbagetruck.cluster.machine.records import ORPHANED
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import Lane, TimerKind
 
-# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# This alias speeds up hot paths: a global is quicker to look up than an enum member.
 CLEANUP_DUE = TimerKind.CLEANUP_DUE
 
 

@@ -6,7 +6,7 @@ session for at least one more TTL, because the wait after a restore is computed 
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,7 +17,6 @@ from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.tables import ROW_BYTES, HistoryTable, Table
 
-R = TypeVar("R", bound=Record)
 HISTORY_BYTES_MAX = {"ended_leases": 16 << 20, "chronicles": 16 << 20, "tombstones": 32 << 20, "deletions": 32 << 20}
 """The default memory limit of each history table whose row size depends on client input.
 
@@ -107,7 +106,7 @@ def _evict_history_by_age(state: State) -> None:
     _evict_expired_rows(state, state.chronicles, lambda each: each.events[-1].at_ms + age_ms)
 
 
-def _evict_expired_rows(state: State, table: Table[Any, R], kept_until_ms: Callable[[R], int]) -> None:
+def _evict_expired_rows[R: Record](state: State, table: Table[Any, R], kept_until_ms: Callable[[R], int]) -> None:
     """Remove a limited number of expired records from the start of a history table.
 
     `kept_until_ms` returns the time until which a record must be retained.

@@ -9,10 +9,9 @@ The machine does not depend on Raft, networks, disks or wall clocks.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, get_args
+from typing import Any, get_args, override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
     cleaning,

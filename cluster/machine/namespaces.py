@@ -1,7 +1,5 @@
 """Applies an operator's changes to namespaces, and to the limits of the cluster."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS
@@ -20,8 +18,6 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetLimits, SetNamespace
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.state import State
-
-S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
 
 DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
 """The cleanup settings of new namespaces, once the cluster has enabled `Features.long_retries`.
@@ -165,7 +161,9 @@ def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     )
 
 
-def _merge_settings(settings: S, wanted: S, prefix: str, given: tuple[str, ...] | None) -> S:
+def _merge_settings[S: (NamespaceLimits, CleanupSettings, BrakeSettings)](
+    settings: S, wanted: S, prefix: str, given: tuple[str, ...] | None
+) -> S:
     """Return `settings` with some fields taken from `wanted`: those that `given` lists under `prefix`.
 
     If `given` is None, all fields are taken from `wanted`.

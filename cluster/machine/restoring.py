@@ -22,7 +22,6 @@ A restore is pure and deterministic. It is not an operation in the log: it happe
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TypeVar
 
 from isal import isal_zlib
 from msgspec.structs import replace
@@ -52,8 +51,6 @@ from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_tim
 from garbagetruck.cluster.machine.state.tables import DeadlineTable
 
 TTL_RESTART_BATCH_SIZE = 10_000
-
-D = TypeVar("D", Lease, Session)
 
 
 def begin_incarnation(state: State, succession: Succession) -> None:
@@ -119,7 +116,7 @@ def _restart_all_ttls(state: State) -> None:
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 
 
-def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
+def _restart_ttls[D: (Lease, Session)](table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
     """Restart the TTLs of the given leases or sessions.
 
     They are updated in slices, to avoid copying the whole table.
@@ -232,7 +229,7 @@ def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
         return
     try:
         machine.apply(entry.payload)
-    except (FormatTooNew, MemoryError):
+    except FormatTooNew, MemoryError:
         # The entry itself is valid, so do not advise skipping it: that would lose its changes.
         raise
     except Exception as error:

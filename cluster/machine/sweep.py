@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.records import EndReason, ResourceKey, endings
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import Lane, TimerKind
 
-# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# These aliases speed up hot paths: a global is quicker to look up than an enum member.
 _LEASE = TimerKind.LEASE
 _EXPIRED = EndReason.EXPIRED
 

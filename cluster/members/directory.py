@@ -18,9 +18,9 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.cluster.fatal import CopyServed
@@ -327,7 +327,7 @@ class MemberFinder:
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
                     answer = await self.peers.request_status(node_id)
-            except (PeerUnreachable, TimeoutError):
+            except PeerUnreachable, TimeoutError:
                 continue
             if answer.is_second:
                 raise CopyServed(f"{node_id} sees another process with this disk id")

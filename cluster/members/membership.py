@@ -16,10 +16,10 @@ This module does not deal with how Raft changes its voters, or with who requeste
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import override
 
 import structlog
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.config.checks import allows_remote_members
@@ -213,7 +213,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                     if status.applied_index >= index:
                         return
                     await asyncio.sleep(REMOVAL_POLL_S)
-        except (PeerUnreachable, TimeoutError):
+        except PeerUnreachable, TimeoutError:
             return
 
     async def _step_down_for_removal(self) -> str:

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
 from garbagetruck.base.pacing import sleep_in_step

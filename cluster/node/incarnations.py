@@ -112,7 +112,7 @@ def _read_identity(settings: NodeSettings) -> NodeIdentity | None:
     folder = DataFolder(settings.node.data_dir)
     try:
         return folder.read_and_check_identity(settings.cluster.id, settings.node.id, FIRST_INCARNATION)
-    except (IdentityError, OSError):
+    except IdentityError, OSError:
         return None
 
 

@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Never, TypeVar
+from typing import Never
 
 import structlog
 
@@ -100,8 +100,6 @@ _EXITS: dict[type[Exception], tuple[str, int]] = {
     EntryNotApplied: ("node_died", EXIT_BUG),
 }
 """The final log event and the exit code for each expected fatal error. These errors' messages say how to recover."""
-
-ResultT = TypeVar("ResultT")
 
 
 def serve(
@@ -217,7 +215,7 @@ def _create_thread_pools() -> Iterator[Threads]:
     snapshots = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
     storage = ThreadPoolExecutor(STORAGE_THREADS, thread_name_prefix="storage")
 
-    def run_blocking(call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
+    def run_blocking[ResultT](call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
         return loop.run_in_executor(blocking, call)
 
     try:

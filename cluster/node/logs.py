@@ -71,7 +71,7 @@ def configure_logs(
 class _Logger:
     """A structlog logger that writes directly to a `logging` handler's stream, under its lock. It is thread-safe."""
 
-    def __init__(self, name: str, handler: "logging.StreamHandler[TextIO]", render: Processor) -> None:
+    def __init__(self, name: str, handler: logging.StreamHandler[TextIO], render: Processor) -> None:
         self.name = name
         self._stream = handler.stream
         self._lock = handler.lock or threading.RLock()

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.units import MIB, NS_PER_MS
 from garbagetruck.cluster.config.settings import BACKLOG_SHARE, LOG_SHARE, NodeSettings

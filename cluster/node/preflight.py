@@ -263,7 +263,7 @@ async def _accepts_connection(address: Address) -> bool:
     try:
         async with asyncio.timeout(MEMBER_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     writer.close()
     return True

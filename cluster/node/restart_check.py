@@ -205,5 +205,5 @@ def _read_peer_certificates(settings: NodeSettings) -> RestartFacts:
         if sum(map(len, (authorities, *chains))) > PEM_BYTES_MAX:
             return RestartFacts()
         return RestartFacts(chains=tuple(map(strip_private_keys, chains)), authorities=strip_private_keys(authorities))
-    except (OSError, ValueError):  # one of the files is being replaced right now
+    except OSError, ValueError:  # one of the files is being replaced right now
         return RestartFacts()

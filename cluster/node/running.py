@@ -10,9 +10,9 @@ This module must not depend on whether the node has its own process. Signals, lo
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.cluster.access.guard import REFRESH_INTERVAL_S
 from garbagetruck.cluster.config.checks import raft_settings

@@ -3,7 +3,6 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from statistics import median
-from typing import TypeVar
 
 from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
@@ -15,8 +14,6 @@ from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import IdleLoss
 from garbagetruck.cluster.notices.notice import Notice, Severity, format_command, format_end_time
-
-SilentT = TypeVar("SilentT", Silence, IdleLoss)
 
 # The alerts in deploy/prometheus use the same value.
 SILENT_MS_MAX = 5 * MINUTE_MS
@@ -50,7 +47,7 @@ def build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Not
             yield _build_silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms)
 
 
-def _group_by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
+def _group_by_namespace[SilentT: (Silence, IdleLoss)](silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
     found = defaultdict(list)
     for each in silent:
         found[each.namespace].append(each)

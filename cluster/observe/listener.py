@@ -16,11 +16,11 @@ import socket
 import ssl
 from contextlib import suppress
 from pathlib import Path
+from typing import override
 
 import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
-from typing_extensions import override
 
 from garbagetruck.base.addresses import choose_bind_host
 from garbagetruck.base.following import FilesVersion, fingerprint_files
@@ -179,7 +179,7 @@ class Listener:
             await self._wait_for_free_slot()
             try:
                 accepted, _ = bound.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 continue
             except OSError as error:
                 _log.warning("http_accept_failed", reason=str(error))

@@ -16,11 +16,11 @@ import enum
 import functools
 from collections.abc import Callable, Iterable
 from itertools import chain
+from typing import override
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, GCCollector, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
-from typing_extensions import override
 
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.units import MS_PER_S
@@ -544,7 +544,7 @@ class MethodMetrics:
 
     __slots__ = ("_handled", "_labels", "_parent", "_seconds", "_started")
 
-    def __init__(self, parent: "CallMetrics", labels: tuple[str, str, str]) -> None:
+    def __init__(self, parent: CallMetrics, labels: tuple[str, str, str]) -> None:
         self._parent = parent
         self._labels = labels
         self._started = parent.calls_started.labels(*labels)

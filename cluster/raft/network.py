@@ -23,10 +23,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast, override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.addresses import choose_bind_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
@@ -47,7 +46,6 @@ try:
 except ImportError:  # on Windows, where only the test cluster runs
     from asyncio import SelectorEventLoop as Loop  # type: ignore[assignment]
 
-StrangerT = TypeVar("StrangerT")
 _log = structlog.get_logger(__name__)
 
 
@@ -57,14 +55,14 @@ _log = structlog.get_logger(__name__)
 class LinkOwner(Protocol):
     """The callbacks through which a `Link` reports that it has opened, received a message, or closed."""
 
-    def on_open(self, link: "Link") -> None: ...
+    def on_open(self, link: Link) -> None: ...
 
-    def on_message(self, link: "Link", message: Frame) -> None: ...
+    def on_message(self, link: Link, message: Frame) -> None: ...
 
-    def on_malformed(self, link: "Link", error: FrameRefusedError) -> None:
+    def on_malformed(self, link: Link, error: FrameRefusedError) -> None:
         """Handle a frame that could not be decoded. The link is then aborted, and `on_lost` is called."""
 
-    def on_lost(self, link: "Link") -> None: ...
+    def on_lost(self, link: Link) -> None: ...
 
 
 class Link(asyncio.Protocol):
@@ -264,7 +262,7 @@ def _is_host_name(host: Any) -> bool:
     return False
 
 
-def choose_connection_to_evict(addresses: Mapping[StrangerT, str]) -> StrangerT:
+def choose_connection_to_evict[StrangerT](addresses: Mapping[StrangerT, str]) -> StrangerT:
     """Choose an unauthenticated connection to close: the oldest one from the address that has the most.
 
     Refusing the newest connection instead would let idle connections lock out a real peer.

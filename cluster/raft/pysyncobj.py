@@ -297,7 +297,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
     inject = Transport._onMessageReceived  # noqa: SLF001
     """Deliver a message to pysyncobj as if it had been received. The arguments are the sender and the message."""
 
-    def __init__(self, consensus: "Consensus") -> None:
+    def __init__(self, consensus: Consensus) -> None:
         super().__init__(consensus, None, ())
         self._consensus = consensus
 
@@ -406,7 +406,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         voters: Voters,
         settings: RaftSettings,
         journal: Journal,
-        make_transport: Callable[["Consensus"], StockTransport],
+        make_transport: Callable[[Consensus], StockTransport],
         between: Callable[[], None],
     ) -> None:
         self.voters = voters

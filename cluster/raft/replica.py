@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import structlog
 
@@ -57,7 +57,6 @@ from garbagetruck.cluster.raft.storage import Storage, open_log
 from garbagetruck.cluster.raft.transport import GuardedTransport
 
 _log = structlog.get_logger(__name__)
-ResultT = TypeVar("ResultT")
 
 READ_AFTER_PAUSE_MS = 2
 """The delay before the next tick after the process was suspended, which lets pending messages be read first."""
@@ -319,11 +318,11 @@ class Replica:
     # -- The main loop -------------------------------------------------------------------------------------------------
 
     @property
-    def _running_engine(self) -> "Engine":
+    def _running_engine(self) -> Engine:
         assert self._engine is not None
         return self._engine
 
-    def _call_on_raft_thread(self, callback: "Callable[[Engine], None]") -> None:
+    def _call_on_raft_thread(self, callback: Callable[[Engine], None]) -> None:
         """Schedule `callback` on the Raft thread, to run once the log is open.
 
         Do nothing if that thread is not running.
@@ -331,7 +330,7 @@ class Replica:
         if self._raft_loop is not None:
             self._raft_loop.call_soon_threadsafe(lambda: callback(self._running_engine))
 
-    async def _query_raft_thread(self, query: "Callable[[Engine], ResultT]") -> ResultT:
+    async def _query_raft_thread[ResultT](self, query: Callable[[Engine], ResultT]) -> ResultT:
         """Run `query` on the Raft thread, and return its result."""
         answer: Future[ResultT] = Future()
 
@@ -757,7 +756,7 @@ class Engine:
             leaders_origin = leader.hello.origin
         self.membership.on_snapshot(index, disks, leaders_origin)
 
-    def _run_in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
+    def _run_in_background[ResultT](self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         assert self._snapshots is not None, "a replica that has no state machine cannot work on snapshots"
         future = self._snapshots.executor.submit(job)
 

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Generic, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -38,13 +37,12 @@ from garbagetruck.cluster.raft.voters import Voters
 from garbagetruck.cluster.raft.wire import REGULAR
 
 _log = structlog.get_logger(__name__)
-ContentT = TypeVar("ContentT")
 
 
 # -- Small files -------------------------------------------------------------------------------------------------------
 
 
-def _read_json(disk: Disk, path: Path, type_: type[ContentT]) -> ContentT | None:
+def _read_json[ContentT](disk: Disk, path: Path, type_: type[ContentT]) -> ContentT | None:
     """Read a JSON file as `type_`, or return None if it does not exist. Raises JournalDamaged and DiskFailed."""
     with convert_disk_errors("reading", path):
         try:
@@ -467,11 +465,9 @@ class Origin:
 # This code does not deal with the meaning of states and entries. It may run on any thread, while no node uses the
 # folder.
 
-StateT = TypeVar("StateT")
-
 
 @dataclass(frozen=True, slots=True)
-class SavedLog(Generic[StateT]):
+class SavedLog[StateT]:
     """The snapshot and log entries that were read from a stopped replica's folder, for disaster recovery."""
 
     state: StateT | None
@@ -488,7 +484,7 @@ class SavedLog(Generic[StateT]):
     """The last stored commit index. The real one may be higher, because it is stored only about once a second."""
 
 
-def read_log(
+def read_log[StateT](
     folder: Path, owner: Owner, decode: Callable[[Iterator[bytes]], StateT], *, disk: Disk = READ_ONLY_DISK
 ) -> SavedLog[StateT]:
     """Read a stopped replica's snapshot and log, without modifying `folder`. Raises StorageRefused and DiskFailed."""

@@ -37,10 +37,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import Protocol, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.connections import Connections, PeerConnection

@@ -18,11 +18,10 @@ This module does not deal with which node proposed an entry, or which node is th
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from typing import Protocol, override
 from zlib import crc32
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew

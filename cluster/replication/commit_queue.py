@@ -29,7 +29,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TypeVar, get_args
+from typing import get_args
 
 from msgspec.structs import replace
 
@@ -76,7 +76,6 @@ CALLS = frozenset(get_args(NamespaceOperation)) - {*HEARTBEATS, NoteStreamClosed
 BEGINNINGS = (AcquireLease, OpenSession)
 """The operations that create a lease or a session, and therefore make the state and every snapshot larger."""
 
-OperationT = TypeVar("OperationT", bound=Operation)
 
 ENVELOPE_BYTES_MAX = 256
 """The space reserved in each batch for the proposer's id (with a node id of up to 64 bytes) and a few numbers.
@@ -129,7 +128,7 @@ class Submission:
 
     __slots__ = ("expected", "future", "outcomes", "parts", "sealed")
 
-    def __init__(self, expected: int, future: "asyncio.Future[tuple[Outcome, ...]]") -> None:
+    def __init__(self, expected: int, future: asyncio.Future[tuple[Outcome, ...]]) -> None:
         self.expected = expected
         self.future = future
         self.outcomes: list[Outcome] = []
@@ -188,7 +187,7 @@ class CommitQueue:
     def __init__(
         self,
         *,
-        proposer: "Proposer",
+        proposer: Proposer,
         now_ms: Callable[[], int],
         bounds: QueueSection,
         on_fatal: OnFatal,
@@ -611,7 +610,7 @@ class WaitingRoom:
     def __bool__(self) -> bool:
         return bool(self._lanes or self._probes)
 
-    def admit(self, operations: tuple[Operation, ...], future: "asyncio.Future[tuple[Outcome, ...]]") -> Submission:
+    def admit(self, operations: tuple[Operation, ...], future: asyncio.Future[tuple[Outcome, ...]]) -> Submission:
         """Queue the operations, split into several parts if they do not fit into one batch.
 
         Raise `Overloaded` if there is not enough capacity for them.
@@ -733,7 +732,7 @@ def _count_work_items(operations: Iterable[Operation]) -> int:
     return items
 
 
-def split_operations(
+def split_operations[OperationT: Operation](
     operations: tuple[OperationT, ...], operations_max: int, bytes_max: int
 ) -> list[tuple[tuple[OperationT, ...], int]]:
     """Split operations into non-empty pieces that respect both limits. Return each piece with its encoded size.

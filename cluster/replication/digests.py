@@ -16,9 +16,9 @@ This code runs on the node's main loop. Any thread may read `holds_cleanups`.
 """
 
 from collections.abc import Callable, Sequence
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.fatal import OnFatal, StateDiverged

@@ -16,10 +16,9 @@ This module does not deal with what operations mean, or with how followers reach
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.settings import ClockSection
@@ -391,7 +390,7 @@ class Leadership(ApplyListener):
                 # The round wakes the followers anyway, so it takes the heartbeats along.
                 confirming = self._log.confirm(announce_commit=True)
                 _, confirmation = await asyncio.gather(self._queue.probe(), confirming)
-        except (OperatingError, RaftError):
+        except OperatingError, RaftError:
             pass  # a client's renewal would have failed like this probe, so cluster time must not advance
         except TimeoutError:
             self._restart_epoch()

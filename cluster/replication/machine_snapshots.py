@@ -12,8 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from contextlib import contextmanager
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine import restoring, snapshots
 from garbagetruck.cluster.machine.machine import Machine
@@ -69,7 +68,7 @@ class MachineSnapshots(StateMachine):
         capture = self._machine.capture(index)
         return Capture(index, self._capture_pieces(capture), capture.end)
 
-    async def _capture_pieces(self, capture: MachineCapture) -> AsyncGenerator[bytes, None]:
+    async def _capture_pieces(self, capture: MachineCapture) -> AsyncGenerator[bytes]:
         """Yield the snapshot as fixed-size pieces.
 
         The event loop captures the next rows while the executor encodes the previous ones. Encoding takes longer, so

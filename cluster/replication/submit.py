@@ -14,9 +14,7 @@ This module does not deal with protobuf, gRPC, or how batches are built.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.errors import (
     Draining,
@@ -48,8 +46,6 @@ RETRY_PAUSE_S = 0.03
 
 The retry needs a timer, because the cause of the error may go away without any event on this node.
 """
-
-AnswerT = TypeVar("AnswerT")
 
 
 class NodeGateway(Gateway):
@@ -160,7 +156,9 @@ class NodeGateway(Gateway):
 
         return await self.call_at_leader(request_transfer, timeout_s=timeout_s)
 
-    async def call_at_leader(self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
+    async def call_at_leader[AnswerT](
+        self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float
+    ) -> AnswerT:
         """Call `call` with the leader's id and the seconds left, and retry if that node cannot serve as leader."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s

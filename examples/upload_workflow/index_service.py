@@ -58,7 +58,7 @@ class IndexService:
         try:
             key = request.headers["Idempotency-Key"]
             token = int(request.headers["GarbageTruck-Fencing-Token"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return web.Response(status=400, text="an idempotency key and a fencing token are needed")
         return self._delete(f"rows/{request.match_info['picture']}", key, token)
 

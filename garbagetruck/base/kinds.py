@@ -35,7 +35,7 @@ class LeaseKind(StrEnum):
     """
 
 
-# These aliases are for speed: in Python 3.11, looking up an enum member costs as much as a function call.
+# These aliases are for speed: a global is quicker to look up than an enum member.
 HEARTBEAT = LeaseKind.HEARTBEAT
 TIMER = LeaseKind.TIMER
 TICKET = LeaseKind.TICKET

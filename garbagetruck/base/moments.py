@@ -100,7 +100,7 @@ def _compute_period_end_ms(first: dt.datetime, typed: re.Match[str]) -> int:
     span = dt.timedelta(weeks=1) if typed["week"] else dt.timedelta(days=1)
     try:
         return _to_unix_ms(first + span, -1)
-    except (OverflowError, ValueError):  # this happens for 9999-12-31, which people use to mean "no end"
+    except OverflowError, ValueError:  # this happens for 9999-12-31, which people use to mean "no end"
         return _to_unix_ms(first)
 
 

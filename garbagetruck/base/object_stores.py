@@ -13,10 +13,8 @@ A new store is a row in `OBJECT_STORES`, and the package of its handler, `cluste
 
 import re
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, override
 from urllib.parse import quote, unquote
-
-from typing_extensions import override
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -98,7 +98,7 @@ class Holding:
         """True if a row, an entry or the option `except` decides what becomes of the file."""
         return bool(self.columns) or self.undo_left_ms is not None or self.is_excepted
 
-    def without_entries(self) -> "Holding":
+    def without_entries(self) -> Holding:
         """Return what holds a file that is marked for erasure, which waits for no undo window (I20)."""
         is_inexact = self.is_inexact and (bool(self.columns) or self.is_excepted)
         return replace(self, undo_left_ms=None, awaits_approval=False, is_inexact=is_inexact)

@@ -220,7 +220,7 @@ def _find_binaries_in(folder: Path) -> Binaries | None:
         output = subprocess.run(  # noqa: S603  # runs the installed `postgres` with fixed arguments
             [folder / "postgres", "--version"], capture_output=True, text=True, timeout=ANSWER_TIMEOUT_S, check=True
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     match = _PROGRAM_VERSION.search(output)
     version = int(match.group(1)) if match is not None else 0
@@ -473,7 +473,7 @@ class EmbeddedPostgres:
         """Return the pid in `postmaster.pid`, or None. After a power failure it may belong to an unrelated process."""
         try:
             return int(self._read_pid_file()[0])
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return None
 
     def _is_our_server(self, pid: int) -> bool | None:
@@ -490,7 +490,7 @@ class EmbeddedPostgres:
                 return True  # the process is exiting, so a signal is harmless, and `stop` must wait for it
             folder = Path(arguments[arguments.index("-D") + 1])
             return folder.samefile(self._data_folder) if folder.is_absolute() else None
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return None
 
     def _read_pid_file(self) -> list[str]:

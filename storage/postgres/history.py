@@ -18,10 +18,9 @@ import asyncio
 import zlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.storage import history, rules
 from garbagetruck.storage.errors import HistoryMoved, SchemaTooNew, StorageMisconfigured

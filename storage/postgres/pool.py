@@ -197,7 +197,7 @@ class Pool:
             check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer"
         try:
             await self._begin_transaction(connection, isolation, readonly=readonly, then=check)
-        except (asyncpg.DivisionByZeroError, asyncpg.FeatureNotSupportedError):  # a standby refuses `serializable`
+        except asyncpg.DivisionByZeroError, asyncpg.FeatureNotSupportedError:  # a standby refuses `serializable`
             if not conditions:
                 raise
             problem = f"the server is no longer {', or no longer '.join(conditions)}"
@@ -442,7 +442,7 @@ def _find_default_tls_files() -> dict[str, str]:
     try:
         folder = Path.home() / ".postgresql"
         return {name: str(folder / file) for name, file in _DEFAULT_TLS_FILES.items() if path_exists(folder / file)}
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return {}
 
 

@@ -19,9 +19,7 @@ Invariants:
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
-
-from typing_extensions import override
+from typing import Any, Self, override
 
 from garbagetruck.storage import rules
 from garbagetruck.storage.errors import (

@@ -4,9 +4,7 @@ import asyncio
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 STOP_S_MAX = 2.0
 """How long the end of the block waits for the thread. A thread that is stuck is left behind."""
@@ -30,7 +28,7 @@ class BackgroundLoop:
         self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(STOP_S_MAX)
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Start a coroutine on the loop."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 

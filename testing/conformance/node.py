@@ -10,7 +10,6 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 from garbagetruck.cluster.cleanup.attempt import IDENTITY_CHARACTERS_MAX
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
@@ -31,15 +30,13 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.testing.conformance.loops import BackgroundLoop
 from garbagetruck.testing.conformance.rules import Rule, fail_handler, fail_rig
 
-T = TypeVar("T")
-
 _Answer = tuple[object, BaseException | None]
 """What a call returned, and what it raised."""
 _SETTINGS = HandlerSettings(name="under-test", kind="any", options={})
 
 
 @dataclass(frozen=True, slots=True)
-class Running(Generic[T]):
+class Running[T]:
     """A group of calls that has been started."""
 
     method: str
@@ -120,7 +117,7 @@ class Node:
         (error,) = running.finish()
         return "" if error is None else repr(error)
 
-    def _start(
+    def _start[T](
         self,
         method: str,
         work: Callable[[OnAnswer], Awaitable[None]],

@@ -52,7 +52,7 @@ class Claim:
 
 
 @contextmanager
-def open_scene(rig: Rig) -> Iterator["Scene"]:
+def open_scene(rig: Rig) -> Iterator[Scene]:
     """Yield a scene. Afterwards stop its nodes, and check that the neighbours have survived."""
     with ExitStack() as stack:
         scene = Scene(rig, stack)

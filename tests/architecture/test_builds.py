@@ -136,7 +136,6 @@ LIGHT_DEPENDENCIES = {
     "googleapis-common-protos": "google.rpc",
     "grpcio": "grpc",
     "protobuf": "google.protobuf",
-    "typing-extensions": "typing_extensions",
 }
 
 

@@ -38,7 +38,6 @@ MACHINE_MAY_IMPORT = frozenset(
         "unicodedata",
         "types",
         "typing",
-        "typing_extensions",
         # The codec and the digest: functions of their arguments.
         "isal",
         "msgspec",

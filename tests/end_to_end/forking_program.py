@@ -69,9 +69,7 @@ async def connected_with_asyncio():
     try:
         await fork_in_a_session()
     except SystemExit as leaving:
-        if sys.version_info >= (3, 14):  # asyncio itself hangs there when a forked child ends a task of its parent
-            os._exit(leaving.code)
-        raise
+        os._exit(leaving.code)  # asyncio itself hangs when a forked child ends a task of its parent
 
 
 async def fork_in_a_session():
@@ -103,7 +101,6 @@ def advised():
                 oldest = int(error.metadata["oldest_index"])
         kept.append(events)
     in_forked_child(connect_anew)
-    # Last, because on Python 3.12 a child that is forked after a spawn prints a traceback of multiprocessing.
     with garbagetruck.connect_sync(ENDPOINTS, timeout=PATIENCE_S) as truck:
         truck.status()
         in_multiprocessing("spawn", connect_anew)

@@ -147,7 +147,7 @@ async def until_it_serves(truck: Truck) -> None:
         while True:
             try:
                 status = await truck.status()
-            except (Unavailable, grpc.aio.AioRpcError):
+            except Unavailable, grpc.aio.AioRpcError:
                 status = None
             if status is not None and status.leader_id == "n1":
                 assert status.incarnation == 2

@@ -96,7 +96,7 @@ def restricted(now, then):
     if isinstance(now, dict) and isinstance(then, dict):
         return {key: restricted(each, then[key]) for key, each in now.items() if key in then}
     if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):
-        return list(map(restricted, now, then))
+        return list(map(restricted, now, then, strict=True))
     return now
 
 

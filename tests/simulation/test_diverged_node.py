@@ -1,7 +1,8 @@
 """When states diverge, cleanups pause and a node that differs from the majority exits (I3)."""
 
+from typing import override
+
 import pytest
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator import plan, settings, simulation

@@ -4,7 +4,7 @@ Duty: make a test's history short to read. It must not know: how the machine wor
 """
 
 from dataclasses import dataclass, field
-from typing import Self, TypeVar
+from typing import Self
 
 from msgspec.structs import replace
 
@@ -82,8 +82,6 @@ from garbagetruck.cluster.machine.records.outcomes import (
     SessionView,
 )
 
-T = TypeVar("T")
-
 INCARNATION = 1
 EXECUTOR = "n1"
 STORIES_MS = 7 * 86_400_000
@@ -119,7 +117,7 @@ def refused(outcome: object, reason: Reason) -> Refused:
     return outcome
 
 
-def accepted(outcome: object, kind: type[T]) -> T:
+def accepted[T](outcome: object, kind: type[T]) -> T:
     assert isinstance(outcome, kind), f"expected {kind.__name__}, got {outcome}"
     return outcome
 

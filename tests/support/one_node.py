@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 
 from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.config.loading import load_settings
@@ -21,7 +20,6 @@ from garbagetruck.cluster.node.world import Clocks, Memory, Threads
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.clock import loop_clock
 
-ResultT = TypeVar("ResultT")
 RUN_S_MAX = 90.0
 
 
@@ -77,7 +75,7 @@ async def running(
 def node_at(place: Place, settings: NodeSettings, identity: NodeIdentity) -> ServerNode:
     """Build a node that follows the event loop's clock, and records its fatal errors in `place`."""
 
-    def run_blocking(call: Callable[[], ResultT], /) -> "asyncio.Future[ResultT]":
+    def run_blocking[ResultT](call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
         return asyncio.get_running_loop().run_in_executor(None, call)
 
     threads = Threads(

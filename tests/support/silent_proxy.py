@@ -19,7 +19,7 @@ class Between:
         """How long after a client has come the node hears of it."""
 
     @asynccontextmanager
-    async def running(self, host="127.0.0.1") -> AsyncIterator["Between"]:
+    async def running(self, host="127.0.0.1") -> AsyncIterator[Between]:
         async with await asyncio.start_server(self._serve, host, 0) as server:
             self.address = f"{host}:{server.sockets[0].getsockname()[1]}"
             try:

@@ -23,7 +23,7 @@ class Comparison:
     beside_postgres: Rounds
     beside_release: Rounds
 
-    def at(self, rate_per_s: int) -> "Comparison":
+    def at(self, rate_per_s: int) -> Comparison:
         return Comparison(*(each.where(asked_per_s=rate_per_s) for each in (self.beside_postgres, self.beside_release)))
 
     @property

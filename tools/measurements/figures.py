@@ -7,13 +7,9 @@ import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 from tools.measurements.commands import Command, Row, Unusable
-
-T = TypeVar("T")
 
 NOT_MEASURED = "not measured"
 MS_PER_S = 1_000
@@ -47,7 +43,7 @@ class Figure:
     def __str__(self) -> str:
         return self.show(statistics.median(self.values)) if self.values else NOT_MEASURED
 
-    def __truediv__(self, other: "Figure") -> "Figure":
+    def __truediv__(self, other: Figure) -> Figure:
         """The ratio within each round, so that a change of the machine's speed between rounds does not count."""
         return Figure([one / another for one, another in zip(self.values, other.values, strict=True)], ratio)
 
@@ -59,13 +55,13 @@ class Figure:
         return f"{self} ({self.show(min(self.values))} to {self.show(max(self.values))})"
 
     @property
-    def greatest(self) -> "Figure":
+    def greatest(self) -> Figure:
         return replace(self, values=sorted(self.values)[-1:])
 
-    def times(self, factor: int) -> "Figure":
+    def times(self, factor: int) -> Figure:
         return replace(self, values=[factor * each for each in self.values])
 
-    def per_s(self, things: int) -> "Figure":
+    def per_s(self, things: int) -> Figure:
         """Turn the milliseconds that so many things took into a rate."""
         return Figure([things * MS_PER_S / each for each in self.values], number)
 
@@ -77,7 +73,7 @@ class Rounds:
     name: str
     rounds: Sequence[Sequence[Row]]
 
-    def where(self, **wanted: object) -> "Rounds":
+    def where(self, **wanted: object) -> Rounds:
         chosen = [[row for row in rows if wanted.items() <= row.items()] for rows in self.rounds]
         return Rounds(f"{self.name} {wanted}", chosen)
 
@@ -126,7 +122,7 @@ class Plan:
     """None before anything has run."""
     commands: list[Command] = field(default_factory=list)
 
-    def size(self, full: T, small: T) -> T:
+    def size[T](self, full: T, small: T) -> T:
         return small if self.small else full
 
     def take(self, command: Command, rounds: int = 1) -> Rounds:

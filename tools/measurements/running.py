@@ -77,7 +77,7 @@ def _interruption_deferred() -> Iterator[None]:
         raise KeyboardInterrupt
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     """Interrupt the process, so that it stops its servers in order. Then kill all that is left of it."""
     if process.poll() is not None:
         return

@@ -87,7 +87,7 @@ class Transport:
         for stream in [each for each in self.streams if each.client.name == name]:
             stream.reset()
 
-    def _open_channel(self, address: str, **_: object) -> "Channel":
+    def _open_channel(self, address: str, **_: object) -> Channel:
         loop = asyncio.get_running_loop()
         return Channel(self, next(each for each in self._world.processes if each.loop is loop), address)
 
@@ -118,7 +118,7 @@ class Channel:
 
     def unary_unary(
         self, path: str, request_serializer: Any = bytes, response_deserializer: Any = bytes, **_: object
-    ) -> Callable[..., "UnaryCall"]:
+    ) -> Callable[..., UnaryCall]:
         async def exchange(request: Any, timeout_s: float, metadata: Pairs) -> tuple[Any, Pairs]:
             if tap := self._transport.taps.get(self._process.name):
                 await tap.before_request(request)
@@ -135,7 +135,7 @@ class Channel:
 
         return call
 
-    def unary_stream(self, path: str, request_serializer: Any, **_: object) -> Callable[..., "Stream"]:
+    def unary_stream(self, path: str, request_serializer: Any, **_: object) -> Callable[..., Stream]:
         def call(request: Any, *, metadata: Pairs, wait_for_ready: bool) -> Stream:
             def serve(node: SimulatedNode, write: Callable[[Any], Awaitable[None]]) -> Any:
                 async def send_response(response: Any) -> None:
@@ -354,7 +354,7 @@ def is_serving_client_call() -> bool:
 
 
 async def _await_response_or_node_death(
-    answer: "asyncio.Future[Any]", host: Host, node: SimulatedNode, poll_s: float
+    answer: asyncio.Future[Any], host: Host, node: SimulatedNode, poll_s: float
 ) -> None:
     """Wait until `answer` is done. Check every `poll_s` whether the node was killed, and raise UNAVAILABLE if so."""
     while not (await asyncio.wait([answer], timeout=poll_s))[0]:

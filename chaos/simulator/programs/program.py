@@ -81,7 +81,7 @@ class Application:
     oracle: ApplicationOracle
     leases: Oracle
     erasures: ErasureOracle
-    jobs: Sequence[Callable[["Program"], Awaitable[None]]]
+    jobs: Sequence[Callable[[Program], Awaitable[None]]]
     cancels: bool
     by_workers: bool
     grace_s: float

@@ -7,9 +7,7 @@ store, as a copy would, but nothing may ever be deleted in it (I16).
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.base.object_stores import S3
 from garbagetruck.base.roots import TemporaryRoot

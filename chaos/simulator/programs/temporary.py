@@ -180,7 +180,7 @@ async def _work_on_temporary_object(
             continue
         try:
             await _hand_over_with_ticket(program, held, block.things[0])
-        except (OutcomeUnknown, Unavailable):  # The manual advises retrying after these errors.
+        except OutcomeUnknown, Unavailable:  # The manual advises retrying after these errors.
             await _hand_over_with_ticket(program, held, block.things[0])
     await program.simulate_work(held.lease)
 

@@ -6,8 +6,7 @@ Each fault hits a worker at a randomly chosen step of a cleanup, and sometimes k
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.units import NS_PER_S

@@ -27,8 +27,8 @@ STEPS_AHEAD_MAX = 12
 class Cluster(Surroundings):
     """The environment that all hosts share. `hosts` maps each node name to the latest host with that name."""
 
-    make_node: "Callable[[Host, Cluster, int], RaftNode]"
-    hosts: "dict[str, Host]" = field(default_factory=dict)
+    make_node: Callable[[Host, Cluster, int], RaftNode]
+    hosts: dict[str, Host] = field(default_factory=dict)
 
     def get_voter_view(self, name: str) -> tuple[int, VoterView | None]:
         """Return how many machines have had this name, and the voters as the current machine's node sees them.

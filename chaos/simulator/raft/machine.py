@@ -45,7 +45,7 @@ class ChecksumMachine:
         members = ",".join(self.members).encode().ljust(_MEMBERS_BYTES_MAX)
         state = self.index.to_bytes(8, "big") + self.checksum.to_bytes(4, "big") + members
 
-        async def chunks() -> AsyncGenerator[bytes, None]:
+        async def chunks() -> AsyncGenerator[bytes]:
             yield state
             yield PADDING
 

@@ -10,9 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
-
-from typing_extensions import override
+from typing import Any, Protocol, override
 
 from garbagetruck.chaos.simulator.disk import PowerLoss, SimulatedDisk
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
@@ -328,7 +326,7 @@ class RaftNode(LogListener):
         try:
             async with asyncio.timeout(2.0):
                 confirmation = await self.replica.confirm()
-        except (NotLeader, LogStopped, TimeoutError):
+        except NotLeader, LogStopped, TimeoutError:
             return
         if confirmation.term == entered_term:
             oracle.check_confirmation(self.name, before, confirmation.commit_index)
@@ -342,7 +340,7 @@ class RaftNode(LogListener):
         try:
             async with asyncio.timeout(2.0):
                 await self.replica.change_voters(change, term=self.replica.status.term)
-        except (NotLeader, ChangeRefused, ChangeUnknown, LogStopped, TimeoutError):
+        except NotLeader, ChangeRefused, ChangeUnknown, LogStopped, TimeoutError:
             return
         on_done()
 

@@ -49,7 +49,7 @@ class RaftOracle:
         self.confirmations = 0
         self.restored_count = 0
 
-    def make_oracle_for_restored_log(self, index: int) -> "RaftOracle":
+    def make_oracle_for_restored_log(self, index: int) -> RaftOracle:
         """Return a new safety checker for the log of a restored cluster, which begins with a snapshot at `index`."""
         oracle = RaftOracle(self._fail, self._get_voter_view)
         oracle.check_applied("the restore", 0, (), index, 0)

@@ -13,9 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
@@ -109,7 +107,7 @@ class SimulatedTcp:
 class _Half:
     """One direction of a connection, which delivers data in order and retransmits it when necessary."""
 
-    def __init__(self, wires: SimulatedTcp, source: "End", target: "End") -> None:
+    def __init__(self, wires: SimulatedTcp, source: End, target: End) -> None:
         self._wires = wires
         self._source = source
         self._target = target
@@ -178,7 +176,7 @@ class End(asyncio.Transport):
         self._is_full = False
         station.ends.append(self)
 
-    def pair_with(self, other: "End") -> None:
+    def pair_with(self, other: End) -> None:
         self._other = other
         self._out = _Half(self._wires, self, other)
 
@@ -195,7 +193,7 @@ class End(asyncio.Transport):
         return self._out
 
     @property
-    def other(self) -> "End":
+    def other(self) -> End:
         assert self._other is not None
         return self._other
 
@@ -354,7 +352,7 @@ class _Connect:
     here: NetworkInterface
     there: NetworkInterface
     process: Process
-    answer: "asyncio.Future[End | None]"
+    answer: asyncio.Future[End | None]
 
     def try_to_connect(self) -> None:
         wires = self.wires

@@ -4,9 +4,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from typing import Any, ParamSpec, TypeVar, cast
-
-from typing_extensions import override
+from typing import Any, cast, override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.disk import PowerLoss
@@ -16,9 +14,6 @@ from garbagetruck.cluster.raft.journal.writer import JournalWriter
 
 CHORES_NS = 500 * NS_PER_MS
 """How often the journal writer runs without pending records, to measure disk usage and delete old segments."""
-
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
 
 
 class DiskSpeed:
@@ -141,7 +136,7 @@ class WriterThread:
             return
         try:
             self._writer.write_pending()
-        except (DiskFailed, PowerLoss):
+        except DiskFailed, PowerLoss:
             self._ended = True  # The writer stores the error in `failure`, and the Raft thread raises it.
 
     def _run_periodic_write(self) -> None:
@@ -166,7 +161,7 @@ class DiskExecutor(Executor):
         self._jobs: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
 
     @override
-    def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> "Future[ResultT]":
+    def submit[**P, ResultT](self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
         future: Future[ResultT] = Future()
         self._jobs.append((lambda: fn(*args, **kwargs), future))
         if len(self._jobs) == 1:

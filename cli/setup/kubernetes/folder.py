@@ -15,9 +15,7 @@ import datetime as dt
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from garbagetruck.base import reading
 from garbagetruck.cli.arguments.lists import check_new_root

@@ -22,10 +22,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import TypeVar
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
@@ -289,8 +288,6 @@ async def log_diverges_from_archive(
 TAKE_TIMEOUT_S = 60.0
 """How long the copier waits for this node to take a snapshot."""
 
-ResultT = TypeVar("ResultT")
-
 
 class NothingToCopy(Exception):
     """No snapshot was copied, because this node has no usable one or the copy is no longer needed."""
@@ -432,7 +429,7 @@ class SnapshotCopier:
         while (piece := await self._run_on_executor(lambda: next(pieces, None))) is not None:
             yield piece
 
-    async def _run_on_executor(self, job: Callable[[], ResultT]) -> ResultT:
+    async def _run_on_executor[ResultT](self, job: Callable[[], ResultT]) -> ResultT:
         return await asyncio.wrap_future(self.executor.submit(job))
 
 

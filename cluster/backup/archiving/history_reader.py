@@ -3,8 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster import errors
 from garbagetruck.cluster.access.grants import Grant

@@ -17,9 +17,9 @@ Invariants:
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import format_remaining

@@ -14,10 +14,9 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster import errors
@@ -205,7 +204,7 @@ class StorageService:
         """List the stored snapshots of all nodes, newest first. Raises StorageError."""
         return await self._require_open_storage().snapshots.list_complete()
 
-    async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
+    async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes]:
         """Yield a stored snapshot's chunks. Raises the same errors as `SnapshotStorage.read`."""
         storage = self._require_open_storage()
         async with aclosing(storage.snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
@@ -318,7 +317,7 @@ class SnapshotFiles:
     run_blocking: RunBlocking
     _reading: int = field(default=0, init=False)
 
-    async def take_and_stream_snapshot(self) -> AsyncGenerator[bytes, None]:
+    async def take_and_stream_snapshot(self) -> AsyncGenerator[bytes]:
         """Take a new snapshot, and yield its file in chunks.
 
         Once the file has been opened, streaming continues even if the file is deleted.
@@ -377,7 +376,7 @@ class NodeSnapshots(SnapshotSource):
             return self._to_api_record(await service.on_demand.snapshot(request_id, timeout_s))
 
     @override
-    def save(self) -> AsyncGenerator[bytes, None]:
+    def save(self) -> AsyncGenerator[bytes]:
         return self._files.take_and_stream_snapshot()
 
     @override
@@ -387,7 +386,7 @@ class NodeSnapshots(SnapshotSource):
             return [self._to_api_record(each) for each in await service.list_snapshots()]
 
     @override
-    async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
+    async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified]:
         service = self._require_service()
         if self._verifying >= VERIFIED_AT_ONCE_MAX:
             raise Overloaded(
@@ -435,7 +434,7 @@ class NodeSnapshots(SnapshotSource):
         )
 
 
-async def _verify_with_progress(service: StorageService, snapshot: SnapshotRecord) -> AsyncGenerator[Verified, None]:
+async def _verify_with_progress(service: StorageService, snapshot: SnapshotRecord) -> AsyncGenerator[Verified]:
     """Read a stored snapshot to verify it, and yield the progress after each chunk and the result at the end."""
     so_far = Verified(snapshot, 0, 0)
     yield so_far

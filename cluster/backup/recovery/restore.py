@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from garbagetruck.base.files import path_exists, path_is_folder
 from garbagetruck.cluster.backup.recovery.errors import (
@@ -152,11 +152,10 @@ def _build_snapshot_header(identity: NodeIdentity, beginning: Beginning) -> Snap
 # -- From a data folder ------------------------------------------------------------------------------------------------
 
 ID_BYTES = 16
-SourceT = TypeVar("SourceT", Source, StoredSource)
 
 
 @dataclass(frozen=True, slots=True)
-class Restored(Generic[SourceT]):
+class Restored[SourceT: (Source, StoredSource)]:
     """The result of a restore."""
 
     identity: NodeIdentity

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from garbagetruck.base.files import (
     PRIVATE,
@@ -153,8 +153,6 @@ def _describe_damage(error: StorageRefused) -> str:
 NO_CLUSTER = "-"
 """A placeholder cluster id, for opening a storage only to list its clusters."""
 
-ResultT = TypeVar("ResultT")
-
 
 @dataclass(frozen=True, slots=True)
 class StorageLocation:
@@ -268,7 +266,7 @@ async def _verify_stored_snapshot(
     return replace(so_far, leases=found.holds.leases, resources=found.holds.resources)
 
 
-async def _run_with_storage(place: StorageLocation, work: Callable[[Storage], Awaitable[ResultT]]) -> ResultT:
+async def _run_with_storage[ResultT](place: StorageLocation, work: Callable[[Storage], Awaitable[ResultT]]) -> ResultT:
     """Open the storage of the selected cluster without migrating it, and return the result of `work(storage)`."""
     section = replace(place.section, migrate=False)
     ids = [place.cluster_id] if place.cluster_id else await _list_cluster_ids(section)

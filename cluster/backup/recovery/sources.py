@@ -418,7 +418,7 @@ def _is_create_cluster_entry(payload: bytes) -> bool:
     """Return True if the log entry contains the `CreateCluster` operation."""
     try:
         return any(isinstance(each, CreateCluster) for each in decode_batch(payload).operations)
-    except (Unreadable, FormatTooNew):
+    except Unreadable, FormatTooNew:
         return False
 
 
@@ -463,7 +463,7 @@ async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, aft
             async for piece in storage.snapshots.read(each.header.snapshot_id):
                 pieces.add(piece)
             pieces.finish()
-        except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit):
+        except SnapshotDamaged, SnapshotUnknown, SnapshotUnfit:
             ttls.update(pieces.found.longest_ttls.items())  # this may be incomplete, so read another snapshot too
         else:
             return ttls.union(pieces.found.longest_ttls.items())

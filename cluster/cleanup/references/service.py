@@ -8,9 +8,9 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.references import Excess, Holding, Outlook, PlaceFacts
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError

@@ -10,7 +10,6 @@ Invariants:
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 import structlog
 
@@ -24,8 +23,6 @@ from garbagetruck.cluster.handlers.references import Review, RowsUnknownError
 from garbagetruck.cluster.machine.records.operations import NoteTables
 from garbagetruck.cluster.machine.records.outcomes import Refused
 
-ResultT = TypeVar("ResultT")
-
 QUESTION_S_MAX = 10.0
 """The timeout of a question about some files."""
 REVIEW_S_MAX = 300.0
@@ -34,7 +31,7 @@ REVIEW_S_MAX = 300.0
 _log = structlog.get_logger(__name__)
 
 
-async def call_database(call: Awaitable[ResultT], within_s: float = QUESTION_S_MAX) -> ResultT:
+async def call_database[ResultT](call: Awaitable[ResultT], within_s: float = QUESTION_S_MAX) -> ResultT:
     """Await a call of a `RowDatabase` with a timeout. Raises `RowsUnknownError` for every failure."""
     try:
         async with asyncio.timeout(within_s):

@@ -16,9 +16,7 @@ This module does not deal with choosing the worker, or with delivering tasks to 
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.cleanup.reports import Unanswered

@@ -16,10 +16,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from google.protobuf.message import Message
-from typing_extensions import override
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor

@@ -7,10 +7,9 @@ This module does not deal with tracking the connected workers.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, reject_unknown_parameters

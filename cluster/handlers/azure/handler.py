@@ -10,9 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar, TypeVar
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, ClassVar, override
 
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.base.roots import TemporaryRoot
@@ -52,8 +50,6 @@ OBSERVED_TOGETHER_S = 1.0
 """How long an identity waits for the rest of its group, so that they share a log entry and a request that deletes."""
 CLEANED_TOGETHER_S = 0.1
 """How long a result waits for the rest of its group, so that the next cleanups start as a group, too."""
-
-ResultT = TypeVar("ResultT")
 
 
 class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
@@ -159,7 +155,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
                 return Contents(location, (found[location],)).observe()
             return await self.inspect_target(call)
 
-        await _answer_together(map(observe, calls, locations), OBSERVED_TOGETHER_S, answer)
+        await _answer_together(map(observe, calls, locations, strict=True), OBSERVED_TOGETHER_S, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
@@ -185,7 +181,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
         except InvalidParametersError:
             return None
 
-    async def _run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def _run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         assert self._thread is not None, "the handler must have been started"
         return await self._thread.run(work)
 

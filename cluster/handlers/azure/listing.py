@@ -128,7 +128,7 @@ class AzureLister:
 
         try:
             yield
-        except (exceptions.DecodeError, AttributeError, TypeError, ValueError):
+        except exceptions.DecodeError, AttributeError, TypeError, ValueError:
             # The library raises Python's own errors for an empty body, a web page or a list of containers.
             raise ListingError(Failure.INVALID_ANSWER, "the response is not a container listing", _ENDPOINT) from None
         except exceptions.AzureError as error:

@@ -7,9 +7,9 @@ drop such dots, and would then take two keys for one blob.
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.cluster.handlers import reject_unknown_parameters

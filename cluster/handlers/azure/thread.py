@@ -8,9 +8,6 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-ResultT = TypeVar("ResultT")
 
 
 class LoopThread:
@@ -23,7 +20,7 @@ class LoopThread:
         self._ended.set_running_or_notify_cancel()
         threading.Thread(target=self._serve, name=name, daemon=True).start()
 
-    async def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run `work` on the thread's loop, and return its result. Cancelling this call cancels the work."""
 
         async def await_work() -> ResultT:

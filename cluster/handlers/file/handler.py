@@ -21,11 +21,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
@@ -38,7 +37,6 @@ from garbagetruck.cluster.handlers.blocking import (
     GatheredCalls,
     Inbox,
     OneAtATime,
-    ResultT,
     RunBlocking,
 )
 from garbagetruck.cluster.handlers.file.erasure import find_traces, finish_erasure
@@ -360,7 +358,7 @@ class FileHandler(GroupHandler, InspectingHandler):
                         self._choose_observation_queue(place.root, call.witness).add(
                             self._make_observation_call(call.witness, place), inbox, position
                         )
-                    except (InvalidParametersError, RootChangedError):
+                    except InvalidParametersError, RootChangedError:
                         start(position, partial(self.inspect_target, call))
                 while inbox.expected:
                     for position, observation, error in await inbox.take():
@@ -406,7 +404,7 @@ class FileHandler(GroupHandler, InspectingHandler):
             return None
         try:
             removal = self._create_removal(call, locate(call.parameters, self._roots))
-        except (InvalidParametersError, RootChangedError):
+        except InvalidParametersError, RootChangedError:
             return None
         return removal if removal.expects_quick_removal() else None
 
@@ -416,7 +414,7 @@ class FileHandler(GroupHandler, InspectingHandler):
         except RootChangedError:
             return await self.clean(removal.call)
 
-    async def _run_with_root_refresh(
+    async def _run_with_root_refresh[ResultT](
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
         """Call `act` with the location of the file that the cleanup refers to.

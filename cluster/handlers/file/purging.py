@@ -229,7 +229,7 @@ class Purger:
             try:
                 with contextlib.suppress(FileNotFoundError), trash.shard(entry.key) as shard:
                     self._purge_entry_early(shard, entry)
-            except (StoppedError, FenceBusyError):
+            except StoppedError, FenceBusyError:
                 # Schedule a scan, so that this partly purged folder is finished even if the shortage ends first.
                 self._next_ms = 0
                 return

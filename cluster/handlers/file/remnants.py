@@ -37,7 +37,7 @@ class Label:
     namespace_hash: str
 
     @classmethod
-    def build(cls, name: bytes, key: str, namespace: str) -> "Label":
+    def build(cls, name: bytes, key: str, namespace: str) -> Label:
         return cls(name, key, _hash(namespace.encode()))
 
     @property
@@ -108,7 +108,7 @@ def _read_labels(parent: int, name: bytes) -> list[Label]:
     try:
         with closing(open_directory(parent, labels, to_list=True)) as folder:
             entries = os.listdir(folder)  # noqa: PTH208 - it is a descriptor
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [Label(name, match[1], match[2]) for each in sorted(entries) if (match := _LABEL.fullmatch(each))]
 

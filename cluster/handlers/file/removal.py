@@ -381,7 +381,7 @@ class Removal:
                 empty_tree(
                     parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
                 )
-        except (AttemptError, StoppedError, OSError):
+        except AttemptError, StoppedError, OSError:
             if not self._untouched:
                 self._unlock_and_update_label(hop, parent)
             raise

@@ -29,7 +29,7 @@ class Size(NamedTuple):
     """The size of the allocated blocks. For a sparse or compressed file, this is less than its length."""
     inodes: int = 0
 
-    def plus(self, other: "Size") -> "Size":
+    def plus(self, other: Size) -> Size:
         return Size(self.file_bytes + other.file_bytes, self.disk_bytes + other.disk_bytes, self.inodes + other.inodes)
 
 

@@ -58,7 +58,7 @@ class Survey:
             name, sizes = self._unmeasured[-1]
             try:
                 found = next(sizes)
-            except (StopIteration, OSError):
+            except StopIteration, OSError:
                 self._unmeasured.pop()
             else:
                 self.folders[name] = self.folders[name].plus(found)

@@ -146,7 +146,7 @@ class Trash:
         return sorted(filter(_SHARD.fullmatch, os.listdir(self.descriptor)))  # noqa: PTH208 - by descriptor
 
     @contextlib.contextmanager
-    def shard(self, key: str, *, create: bool = False) -> Iterator["Shard"]:
+    def shard(self, key: str, *, create: bool = False) -> Iterator[Shard]:
         """Open the shard (subfolder) for `key`, which is an idempotency key, an entry's name or a shard's name."""
         with _open_private_folder(self.descriptor, key[:2], self._owner, create=create) as folder:
             yield Shard(folder, self._owner, self._lock_wait_s)
@@ -290,7 +290,7 @@ class Shard:
                 return msgspec.json.decode(self._read_note_bytes(name).removeprefix(_NOTE_PREFIX), type=Note)
             except FileNotFoundError:
                 continue
-            except (ValueError, msgspec.MsgspecError):
+            except ValueError, msgspec.MsgspecError:
                 break
         return None
 

@@ -21,7 +21,6 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from garbagetruck.base.nfs import get_remote_fs_type
-from garbagetruck.cluster.handlers.blocking import ResultT
 from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
@@ -51,7 +50,7 @@ _Stamp = tuple[int, int, int]
 class RunInRoot(Protocol):
     """Runs a blocking call in a thread, and passes it the open root."""
 
-    def __call__(self, call: Callable[[HopState], ResultT], /) -> Awaitable[ResultT]: ...
+    def __call__[ResultT](self, call: Callable[[HopState], ResultT], /) -> Awaitable[ResultT]: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

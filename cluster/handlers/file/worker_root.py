@@ -13,8 +13,7 @@ import time
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base import pods
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, write_marker_file

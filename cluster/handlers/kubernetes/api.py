@@ -17,7 +17,7 @@ This module does not deal with leases, claims, the label that permits a deletion
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
@@ -29,7 +29,6 @@ from garbagetruck.cluster.handlers.services import format_response_excerpt
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
 
-T = TypeVar("T")
 
 _JSON = "application/json"
 _METADATA = f"{_JSON};as=PartialObjectMetadata;g=meta.k8s.io;v=v1, {_JSON}"
@@ -235,14 +234,14 @@ class Api:
         return False
 
 
-def _try_decode(response: ApiResponse, into: type[T]) -> T | None:
+def _try_decode[T](response: ApiResponse, into: type[T]) -> T | None:
     try:
         return msgspec.json.decode(response.body, type=into)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
 
 
-def _decode_or_raise(response: ApiResponse, into: type[T]) -> T:
+def _decode_or_raise[T](response: ApiResponse, into: type[T]) -> T:
     """Decode the body of a successful response as `into`. Raise `ApiError` if the status or the body is unexpected."""
     if response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
         raise _build_api_error(response)

@@ -28,13 +28,12 @@ from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from tempfile import NamedTemporaryFile
-from typing import Any
+from typing import Any, override
 
 import httpx2
 import yaml
 from lightkube import ConfigError, KubeConfig, SingleConfig
 from msgspec import MsgspecError
-from typing_extensions import override
 
 from garbagetruck.base import pods
 from garbagetruck.base.files import path_exists
@@ -95,7 +94,7 @@ class ApiConnection:
         except OSError as error:
             message = f"{source}, or a file that belongs to it, cannot be used: {error.strerror}; correct it"
             raise ApiError(message) from None
-        except (yaml.YAMLError, MsgspecError, ConfigError, ValueError, LookupError, TypeError, AttributeError):
+        except yaml.YAMLError, MsgspecError, ConfigError, ValueError, LookupError, TypeError, AttributeError:
             raise ApiError(f"{source} is not a complete kubeconfig; see whether kubectl can use it") from None
 
     @property
@@ -134,7 +133,7 @@ class ApiConnection:
             raise ApiError(f"{server} did not answer: {type(error).__name__}", untouched=False) from None
         except FileError as error:
             raise ApiError(f"the token's file {error}") from None
-        except (ConfigError, OSError, UnicodeError):
+        except ConfigError, OSError, UnicodeError:
             raise ApiError(
                 "the token's file cannot be read; check that the file exists, and that the node may read it"
             ) from None
@@ -266,7 +265,7 @@ class _TokenAuth(httpx2.Auth):
         self._token = ""
 
     @override
-    def auth_flow(self, request: httpx2.Request) -> Generator[httpx2.Request, httpx2.Response, None]:
+    def auth_flow(self, request: httpx2.Request) -> Generator[httpx2.Request, httpx2.Response]:
         tried = self._token = self._token or self._read()
         request.headers["Authorization"] = f"Bearer {tried}"
         if (yield request).status_code == httpx2.codes.UNAUTHORIZED:

@@ -18,9 +18,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.base import pods
 from garbagetruck.cluster.handlers import STOPPED, AttemptError, build_identity_changed_error, convert_import_errors

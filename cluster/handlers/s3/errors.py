@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.handlers.bucket_errors import BucketError
 from garbagetruck.cluster.handlers.http import is_retry_later_response

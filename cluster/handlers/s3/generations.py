@@ -3,7 +3,7 @@
 Google never reuses a generation's number, so a late deletion cannot remove a newer object (I5).
 """
 
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import UnfencedError

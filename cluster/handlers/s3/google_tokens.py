@@ -17,14 +17,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from http import HTTPStatus
 from time import monotonic
-from typing import Any
+from typing import Any, override
 from urllib.parse import urlsplit
 
 import google.auth
 import requests
 from google.auth.exceptions import DefaultCredentialsError
 from google.auth.transport.requests import Request
-from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread

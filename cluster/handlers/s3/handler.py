@@ -27,10 +27,9 @@ from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, override
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.base.object_stores import S3
 from garbagetruck.base.roots import TemporaryRoot

@@ -15,11 +15,10 @@ This module does not deal with requests to the S3 store.
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, override
 from urllib.parse import quote
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.object_stores import S3

@@ -16,7 +16,6 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
@@ -48,8 +47,6 @@ The rest of the time is kept for retries with single requests.
 """
 LOCKS_SHARE = 0.5
 """The timeout for reading the locks of undeletable objects, as a fraction of the attempt's remaining time."""
-
-ItemT = TypeVar("ItemT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +176,7 @@ class Removal:
         except StoreError as error:
             self._record_outcome(upload, error)
 
-    async def _run_concurrently(
+    async def _run_concurrently[ItemT](
         self, items: Sequence[ItemT], request: Callable[[ItemT], Awaitable[None]], concurrency: int
     ) -> None:
         """Call `request` for each item, at most `concurrency` at a time.

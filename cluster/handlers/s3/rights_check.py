@@ -91,7 +91,7 @@ class RightsCheck:
                     await self._examine_prefix(bucket, allowed, problem)
         except TimeoutError:
             self.warnings.append(f"{_UNFINISHED}, because the tests took over {TRIALS_S_MAX:g} s")
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             self.warnings.append(f"{_UNFINISHED}, because one of the store's answers is malformed")
 
     async def _examine_prefix(self, bucket: str, allowed: str, problem: StoreError | None) -> None:

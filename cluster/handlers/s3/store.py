@@ -543,7 +543,7 @@ class Store:
                     raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
         return found, False
 
-    async def _iter_pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
+    async def _iter_pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer]:
         """Yield each page of a listing.
 
         Raise `StoreError` if the listing cannot be continued, because the remaining objects would otherwise appear to

@@ -184,7 +184,7 @@ class Transaction:
             if is_changing:
                 self.changing_s += now_s() - began_s
 
-    async def prepare(self, sql: SqlText, *, explained: bool = False) -> "Prepared":
+    async def prepare(self, sql: SqlText, *, explained: bool = False) -> Prepared:
         """Prepare a statement, and check that its parameters can be bound. Raise `AttemptError` if they cannot."""
         # EXPLAIN ANALYZE runs the statement, and reports the rows of each of its parts.
         explain_prefix = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if explained else ""
@@ -312,7 +312,7 @@ class Transaction:
             return ""
         try:
             return str(await self._connection.fetchval(DATABASE_ID))
-        except (asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedFunctionError, asyncpg.FeatureNotSupportedError):
+        except asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedFunctionError, asyncpg.FeatureNotSupportedError:
             return ""
 
     def _get_parameter_converter(self, name: str, inferred: str) -> Convert:

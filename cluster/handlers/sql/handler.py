@@ -25,9 +25,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, ClassVar, override
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers import AttemptError, convert_import_errors

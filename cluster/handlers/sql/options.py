@@ -16,10 +16,10 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from typing import override
 from urllib.parse import quote
 
 import msgspec
-from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.reading import FileError, read_secret

@@ -119,7 +119,7 @@ def normalize_value(kind: ParameterKind, name: str, given: str) -> str:
 def _normalize_timestamp(name: str, given: str) -> str:
     try:
         return datetime.fromisoformat(given if _TIMESTAMP.fullmatch(given) else "").astimezone(UTC).isoformat()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         remedy = "write it with a time zone and at most six decimals, as in 2030-12-31T23:00:00Z"
         raise InvalidParametersError(name, "is not a timestamp", remedy) from None
 
@@ -191,7 +191,7 @@ class SqlText:
         by_number = {f"${number}": each for number, each in enumerate(expressions, 1)}
         return "".join(by_number.get(part, part) for part, _ in _tokenize(self.written, {}))
 
-    def with_rows_as_text(self, rows_max: int) -> "SqlText":
+    def with_rows_as_text(self, rows_max: int) -> SqlText:
         """Wrap this query so that it returns at most `rows_max` rows, each cast to a single text value.
 
         The cast is needed because the driver's conversion to Python values loses some differences, and fails for some

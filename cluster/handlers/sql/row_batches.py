@@ -68,7 +68,7 @@ class RowBatchAttempt:
             )
         except CommitUnknownError:
             raise
-        except (AttemptError, Keep, NotStarted, NotYet, WrongStore):
+        except AttemptError, Keep, NotStarted, NotYet, WrongStore:
             self._tally.unconfirmed = None  # the row batch was not committed: no commit was sent, or it was rejected
             raise
         self._tally.confirm()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.handlers import STOPPED, AttemptError
@@ -35,10 +35,8 @@ CONFLICT_PAUSE_S_MIN = 0.005
 CONFLICT_PAUSE_S_MAX = 0.25
 """The longest delay before a retry. Each delay is random, below a bound that doubles from `CONFLICT_PAUSE_S_MIN`."""
 
-ResultT = TypeVar("ResultT")
 
-
-async def run_transaction_with_retries(
+async def run_transaction_with_retries[ResultT](
     connections: Connections,
     statement: Statement,
     work: Callable[[Transaction], Awaitable[ResultT]],
@@ -73,13 +71,13 @@ async def run_transaction_with_retries(
         await asyncio.sleep(random.uniform(0, backoff.next_s()))
 
 
-async def _run_and_check_snapshot(
+async def _run_and_check_snapshot[ResultT](
     work: Callable[[Transaction], Awaitable[ResultT]], transaction: Transaction
 ) -> ResultT:
     """Run `work`, and then raise `ConflictError` if a table rewrite may have hidden rows from it."""
     try:
         result = await work(transaction)
-    except (AttemptError, Keep, NotYet):  # the cause may be rows that the transaction's snapshot hid
+    except AttemptError, Keep, NotYet:  # the cause may be rows that the transaction's snapshot hid
         await transaction.check_snapshot()
         raise
     await transaction.check_snapshot()

@@ -7,7 +7,6 @@ of results, never on the size of the backlog.
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from garbagetruck.cluster.machine import backlog
 from garbagetruck.cluster.machine.cleaning import breakers, stopping
@@ -15,8 +14,6 @@ from garbagetruck.cluster.machine.records import Resource
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import Queue
 from garbagetruck.cluster.machine.state.reader import StateReader
-
-T = TypeVar("T")
 
 
 def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue]:
@@ -128,7 +125,7 @@ def _merge_by_due_time(state: State, name: str, queues: list[Queue], host: str =
     return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
-def round_robin(lists: Iterable[Iterator[T]]) -> Iterator[T]:
+def round_robin[T](lists: Iterable[Iterator[T]]) -> Iterator[T]:
     """Yield one item from each iterator in turn, until all of them are exhausted."""
     active = list(lists)
     while active:

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, LeaseVie
 from garbagetruck.cluster.machine.state import State, kinds, transitions
 
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
-# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# This alias speeds up hot paths: a global is quicker to look up than an enum member.
 _ACQUIRED = EventType.LEASE_ACQUIRED
 _NO_KIND = (None, Renewal.UNRECORDED)
 _intern_int: Callable[[int], int] = lru_cache(maxsize=16)(int)

@@ -19,7 +19,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state import State, kinds
 
-# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# These aliases speed up hot paths: a global is quicker to look up than an enum member.
 _EXPIRED = EventType.LEASE_EXPIRED
 _RELEASED = EventType.LEASE_RELEASED
 

@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.records import EXPIRY, EndedLease, EndedSessio
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, SessionView
 from garbagetruck.cluster.machine.state import State, kinds
 
-# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# This alias speeds up hot paths: a global is quicker to look up than an enum member.
 ACTIVE = LeaseState.ACTIVE
 
 

@@ -2,16 +2,13 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
-K = TypeVar("K")
 SCANNED_ROWS_MAX = 2_000
 """The most rows that one call scans, so that a list with few matches does not block the event loop."""
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[T]):
+class Page[T]:
     """One page of a paginated list."""
 
     items: tuple[T, ...]
@@ -23,7 +20,9 @@ class Page(Generic[T]):
     """The value of `after` with which to request the next page, or 0 if this is the last page."""
 
 
-def build_page(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], after: int, limit: int) -> Page[T]:
+def build_page[K, T](
+    candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], after: int, limit: int
+) -> Page[T]:
     """Return a page of up to `limit` items, built from at most `SCANNED_ROWS_MAX` candidates.
 
     Each candidate is a (position, value) pair. `view` converts a value to an item, or returns None to skip it.

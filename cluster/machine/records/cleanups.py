@@ -106,7 +106,7 @@ class CleanupOutcome(StrEnum):
     """
 
 
-# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# These aliases speed up hot paths: a global is quicker to look up than an enum member.
 KEPT = CleanupOutcome.KEPT
 ALREADY_GONE = CleanupOutcome.ALREADY_GONE
 

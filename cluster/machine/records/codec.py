@@ -4,7 +4,7 @@ Decoding is strict: an unknown tag, a wrong type or a missing required field is 
 """
 
 from collections.abc import Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,10 +29,8 @@ Adding any permitted duration to a timestamp up to this value cannot overflow 64
 TAG_BYTES_MAX = 4
 """The most bytes that a type tag adds to an encoded operation, including the growth of its array header."""
 
-A = TypeVar("A")
 
-
-class _WrittenBatch(Entry, Generic[A], frozen=True):
+class _WrittenBatch[A](Entry, frozen=True):
     """A `Batch` as it is stored in the log, with each operation as a tagged array (see `forms`)."""
 
     format: int
@@ -152,7 +150,7 @@ def _peek_format(payload: bytes) -> int | None:
     """Return the format number of an encoded batch without decoding its operations, or None if it is unreadable."""
     try:
         return msgspec.msgpack.decode(_format_decoder.decode(payload)[0], type=int)
-    except (msgspec.MsgspecError, IndexError, RecursionError):
+    except msgspec.MsgspecError, IndexError, RecursionError:
         return None
 
 

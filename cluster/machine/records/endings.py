@@ -36,7 +36,7 @@ class End(StrEnum):
     """
 
     @classmethod
-    def from_outcome(cls, outcome: CleanupOutcome) -> "End":
+    def from_outcome(cls, outcome: CleanupOutcome) -> End:
         """Convert the state machine's `CleanupOutcome` to the value that the history stores."""
         return _OF_OUTCOME[outcome]
 

@@ -2,9 +2,7 @@
 
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from garbagetruck.cluster.machine.records.cleanups import CleanupOutcome, Outcomes
 from garbagetruck.cluster.machine.records.record import Record

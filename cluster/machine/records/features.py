@@ -73,8 +73,8 @@ class Since:
     @overload
     def __get__(self, features: None, owner: type) -> Self: ...
     @overload
-    def __get__(self, features: "Features", owner: type) -> bool: ...
-    def __get__(self, features: "Features | None", owner: type) -> Self | bool:
+    def __get__(self, features: Features, owner: type) -> bool: ...
+    def __get__(self, features: Features | None, owner: type) -> Self | bool:
         return self if features is None else features.level >= self.level
 
 

@@ -48,7 +48,7 @@ class Renewal(IntEnum):
     """The lease belongs to a session, or its holder announced that it would renew the lease."""
 
 
-# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# This alias speeds up hot paths: a global is quicker to look up than an enum member.
 UNRENEWED = Renewal.NONE
 
 

@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 from enum import IntEnum, StrEnum
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, override
 
 from msgspec.structs import astuple
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records.attempts import Claim, was_target_found
 from garbagetruck.cluster.machine.records.cleanups import (
@@ -41,7 +40,7 @@ class ResourceState(StrEnum):
     CLEANED = "cleaned"
 
 
-# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# These aliases speed up hot paths: a global is quicker to look up than an enum member.
 LIVE = ResourceState.LIVE
 ORPHANED = ResourceState.ORPHANED
 DUE = ResourceState.DUE

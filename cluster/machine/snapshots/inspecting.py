@@ -93,7 +93,7 @@ class Inspection:
         self.longest_ttls = lost_ttls.longest_ttl_by_namespace(
             chain(self.longest_ttls.items(), lost_ttls.ttls_in_state(state))
         )
-        self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals()))
+        self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals(), strict=True))
 
 
 def _strip_timers(state: State) -> State:

@@ -375,5 +375,5 @@ def _require_increasing_numbers(last: int, numbers: list[int]) -> None:
     if not numbers:
         return
     successors = islice(numbers, 1, None)
-    if numbers[0] <= last or any(map(ge, numbers, successors)):
+    if numbers[0] <= last or any(map(ge, numbers, successors, strict=False)):
         raise Unreadable("a snapshot's rows are not in the order of their creation")

@@ -11,9 +11,7 @@ Invariants:
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import overload
-
-from typing_extensions import override
+from typing import overload, override
 
 BLOCK_IDS_MAX = 64
 """The most ids in one block, and the most that a change leaves in a plain tuple."""

@@ -118,7 +118,7 @@ from garbagetruck.cluster.machine.state.tables import (
 EVENTS_PER_CHRONICLE_MAX = 24
 """The maximum number of events in a resource's chronicle. The oldest events are dropped first."""
 
-# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
+# These aliases speed up hot paths: a global is quicker to look up than an enum member.
 _LEASE = TimerKind.LEASE
 _CLEANUP_DUE = TimerKind.CLEANUP_DUE
 _CLAIM = TimerKind.CLAIM

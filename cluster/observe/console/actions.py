@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
@@ -71,7 +71,7 @@ class Result:
     failures: Sequence[str] = ()
 
 
-Run: TypeAlias = Callable[[], Awaitable[Result]]
+type Run = Callable[[], Awaitable[Result]]
 
 
 @dataclass(frozen=True, slots=True)

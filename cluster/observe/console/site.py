@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 import structlog
@@ -33,7 +33,7 @@ from garbagetruck.cluster.observe.console.visit import ROWS_MAX, Context, Curves
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import header_pb2
 
-View: TypeAlias = Callable[[web.Request, Visit], Awaitable[web.Response]]
+type View = Callable[[web.Request, Visit], Awaitable[web.Response]]
 
 FORM_BYTES_MAX = 512 * 1024
 LOGIN_S_MAX = 12 * 3_600

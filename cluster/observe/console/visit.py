@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
@@ -32,7 +32,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads import SCANNED_ROWS_MAX, Summary
 from garbagetruck.v1 import header_pb2
 
-Context: TypeAlias = dict[str, Any]
+type Context = dict[str, Any]
 """The variables that a page function passes to its template."""
 
 LIST_ROWS_MAX = 4 * SCANNED_ROWS_MAX

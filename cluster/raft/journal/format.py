@@ -84,7 +84,7 @@ class Metadata(msgspec.Struct, frozen=True):
     def to_record(self) -> Record:
         return Record(METADATA, self.commit_index, self.term, (self.vote or "").encode())
 
-    def with_commit_implied_by_voter_changes(self, changes: Sequence[int]) -> "Metadata":
+    def with_commit_implied_by_voter_changes(self, changes: Sequence[int]) -> Metadata:
         """Return a copy whose commit index is raised, if necessary, to the second-to-last voter change in the log.
 
         `changes` are the indexes of the log entries that change the set of voters. A leader proposes a change only

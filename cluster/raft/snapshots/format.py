@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 from zlib import crc32
 
 import msgspec
@@ -152,13 +152,11 @@ def read_chunks(file: DiskFile, chain: int) -> Iterator[bytes]:
 
 # -- The state machine's side ------------------------------------------------------------------------------------------
 
-ResultT = TypeVar("ResultT")
-
 
 class Background(Protocol):
     """Runs blocking jobs on a background thread, one at a time, so that they do not block the Raft thread."""
 
-    def __call__(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
+    def __call__[ResultT](self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         """Run `job` in the background, then pass its result to `done` on the Raft thread. Any exception is fatal."""
 
 
@@ -167,7 +165,7 @@ class Capture:
     """A frozen view of the state at `index`. Entries that are applied while `chunks` is being read do not affect it."""
 
     index: int
-    chunks: AsyncGenerator[bytes, None]
+    chunks: AsyncGenerator[bytes]
     """The serialised state, in chunks of 1 byte to 4 MiB. Iterate over it on the main loop."""
     close: Callable[[], None] = lambda: None
     """A callback that releases the capture. It must be called afterwards, even if `chunks` was not read to the end."""

@@ -16,7 +16,6 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TypeVar
 
 from garbagetruck.cluster.raft.disk import Disk, DiskFile
 from garbagetruck.cluster.raft.errors import (
@@ -43,8 +42,6 @@ SET_ASIDE = ".damaged"
 RECEIVED = "received-"
 
 _NAME = re.compile(r"\d{20}" + re.escape(SUFFIX))
-
-StateT = TypeVar("StateT")
 
 
 class SnapshotStore:
@@ -86,7 +83,7 @@ class SnapshotStore:
             names = self._disk.list_names(self._folder)
         return [self._folder / name for name in reversed(names) if _NAME.fullmatch(name)]
 
-    def load(self, path: Path, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
+    def load[StateT](self, path: Path, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
         """Read and verify a snapshot file, and return its header and decoded state.
 
         `decode` must raise SnapshotUnfit for an invalid state. This method raises StorageRefused, whose subclass
@@ -99,7 +96,7 @@ class SnapshotStore:
                 raise SnapshotDamaged(path, f"its header says that its name should be {name}")
             return self.verify(file, decode)
 
-    def load_newest_intact(
+    def load_newest_intact[StateT](
         self, decode: Callable[[Iterator[bytes]], StateT]
     ) -> tuple[SnapshotHeader | None, StateT | None, list[SnapshotDamaged]]:
         """Load the newest undamaged snapshot. Return its header, its state, and the errors of any newer snapshots.
@@ -136,7 +133,7 @@ class SnapshotStore:
                 if name.endswith(UNFINISHED):
                     self._disk.unlink(self._folder / name)
 
-    def create_writer_if_newer(self, header: SnapshotHeader) -> "SnapshotWriter | None":
+    def create_writer_if_newer(self, header: SnapshotHeader) -> SnapshotWriter | None:
         """Start writing a snapshot file, or return None if the store already has one at this or a later index."""
         if self.newest is not None and header.index <= self.newest.index:
             return None
@@ -150,7 +147,7 @@ class SnapshotStore:
         with convert_disk_errors("opening", path):
             return newest, self._disk.open(path)
 
-    def create_writer(self, header: SnapshotHeader) -> "SnapshotWriter":
+    def create_writer(self, header: SnapshotHeader) -> SnapshotWriter:
         """Start writing a snapshot file. Its index must be higher than that of the newest stored snapshot."""
         assert header.cluster_id == self._cluster_id
         assert self.newest is None or header.index > self.newest.index, "an older snapshot must not replace a newer one"
@@ -167,7 +164,9 @@ class SnapshotStore:
         with convert_disk_errors("creating", path):
             return self._disk.create(path)
 
-    def verify(self, file: DiskFile, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
+    def verify[StateT](
+        self, file: DiskFile, decode: Callable[[Iterator[bytes]], StateT]
+    ) -> tuple[SnapshotHeader, StateT]:
         """Verify the checksums of an open snapshot file, and return its header and decoded state.
 
         Unlike `load`, this does not check the file's name, so it also works for a temporary file.

@@ -94,7 +94,7 @@ class SnapshotSchedule:
         self._compact_before_index: int | None = None
         """The index before which the log may be compacted, or None if no compaction is pending."""
 
-    def request_snapshot(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
+    def request_snapshot(self, answer: Future[SnapshotHeader | None] | None = None) -> None:
         """Request a snapshot, because the newest one is damaged or a caller needs one.
 
         The snapshot is taken as soon as the node has applied a log entry that the newest snapshot lacks. The optional
@@ -127,7 +127,7 @@ class SnapshotSchedule:
         """Return True if the newest snapshot covers all applied entries."""
         return self._store.newest is not None and self._store.newest.index >= applied_index
 
-    def _notify_waiting_callers(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
+    def _notify_waiting_callers(self, waiting: list[Future[SnapshotHeader | None]]) -> None:
         for each in waiting:
             if each.set_running_or_notify_cancel():
                 each.set_result(self._store.newest)

@@ -22,10 +22,10 @@ This code runs on the Raft thread, and reads and writes files on a background th
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import override
 from zlib import crc32
 
 import structlog
-from typing_extensions import override
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.disk import DiskFile

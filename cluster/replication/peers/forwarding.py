@@ -21,7 +21,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.cluster.errors import (
     Draining,
@@ -98,8 +98,6 @@ TIMEOUT_MS_MAX = 300_000
 """The longest time that a forwarded write or snapshot request may wait, whatever timeout its sender asks for."""
 SNAPSHOT_TIMEOUT_SHARE = 0.9
 """The fraction of the caller's timeout that a peer gets for taking a snapshot, so that its response arrives in time."""
-
-ResponseT = TypeVar("ResponseT", bound=PeerResponse)
 
 
 class ForwardKind(enum.Enum):
@@ -406,7 +404,7 @@ def _split_response(calls: list[_Call], response: Frame) -> Sequence[object]:
     return [outcomes[start:end] for start, end in itertools.pairwise(offsets)]
 
 
-def expect_response(kind: type[ResponseT], response: Frame) -> ResponseT:
+def expect_response[ResponseT: PeerResponse](kind: type[ResponseT], response: Frame) -> ResponseT:
     """Return the response if it has the type `kind`.
 
     For a `FailureResponse`, raise the error that it carries. For any other type, raise `PeerUnreachable`.

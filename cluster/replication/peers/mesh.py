@@ -19,8 +19,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.pacing import seconds_until_in_step
 from garbagetruck.base.units import NS_PER_MS

@@ -5,12 +5,11 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from unittest.mock import patch
 
 import pytest
 import sqlite_rows
-from typing_extensions import override
 
 from garbagetruck.cluster.handlers.interface import Handler
 from garbagetruck.testing.conformance import HandlerTests, Rig

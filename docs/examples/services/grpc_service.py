@@ -12,13 +12,12 @@ import asyncio
 import sqlite3
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
-from typing_extensions import override
 
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1 import cleanup_handler_pb2_grpc as wire_grpc
@@ -42,7 +41,7 @@ class RowCleanups(wire_grpc.CleanupHandlerServicer):
     async def CleanUp(
         self,
         request: wire.CleanUpRequest,
-        context: "grpc.aio.ServicerContext[Any, Any]",
+        context: grpc.aio.ServicerContext[Any, Any],
     ) -> wire.CleanUpResponse:
         return await asyncio.to_thread(self._delete, request.path, request.fencing_token)
 

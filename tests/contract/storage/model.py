@@ -122,7 +122,7 @@ class Leader:
         try:
             async with asyncio.timeout(patience_s):
                 span = await self._storage.archive.append(self._writer, run)
-        except (TimeoutError, StorageFailed, ArchiveMoved):
+        except TimeoutError, StorageFailed, ArchiveMoved:
             self._model.unknown += 1
             return await self._resume()
         assert span.last_index == run[-1].index

@@ -4,10 +4,9 @@ import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 import asyncpg
-from typing_extensions import override
 
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.embedded.server import EmbeddedPostgres

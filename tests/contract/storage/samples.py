@@ -2,13 +2,11 @@
 
 import secrets
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from garbagetruck.storage.history import Extent, Gap, HistoryRow, Position, Search
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, SnapshotHeader, Span, StoredSnapshot, Writer
-
-T = TypeVar("T")
 
 FIRST = Incarnation(1, "first")
 SECOND = Incarnation(2, "second")
@@ -57,7 +55,7 @@ async def archive(storage: Storage, last: int, writer: Writer = LEADER) -> Span:
     return await storage.archive.append(writer, entries(1, last, writer.term))
 
 
-async def collect(found: AsyncIterator[T], into: list[T]) -> None:
+async def collect[T](found: AsyncIterator[T], into: list[T]) -> None:
     """What comes before it ends, however it ends."""
     async for each in found:
         into.append(each)  # noqa: PERF401  # what came before an error is to be seen

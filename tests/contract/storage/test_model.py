@@ -2,10 +2,9 @@
 
 import asyncio
 import random
-from typing import Any
+from typing import Any, override
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.storage import PostgresStorage

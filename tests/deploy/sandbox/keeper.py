@@ -75,7 +75,7 @@ def _remove_abandoned():
                     continue
                 record = stack.enter_context((folder / "groups").open())
                 fcntl.flock(record, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (FileNotFoundError, BlockingIOError):
+            except FileNotFoundError, BlockingIOError:
                 continue
             if (folder / "groups").exists():  # its keeper may have finished just now
                 _remove(folder, [Path(line) for line in record.read().splitlines()])

@@ -33,7 +33,7 @@ class Database:
         self._connection: Any = None
 
     @asynccontextmanager
-    async def made(self) -> AsyncIterator["Database"]:
+    async def made(self) -> AsyncIterator[Database]:
         password = self.server.password_file.read_text(encoding="utf-8")
         self._connection = await asyncpg.connect(self.server.dsn, password=password)
         try:

@@ -4,13 +4,12 @@ import asyncio
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeAlias
+from typing import Any, override
 
 import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
-from typing_extensions import override
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.grpc import SERVICE, GrpcHandler, make_grpc_handler_factory
@@ -21,7 +20,7 @@ from tests.integration.cleanup.http_service import LOOPBACK, Names
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class GrpcService(wire_grpc.CleanupHandlerServicer):
@@ -50,7 +49,7 @@ class GrpcService(wire_grpc.CleanupHandlerServicer):
     @asynccontextmanager
     async def served(
         self, address: str = "127.0.0.1:0", *, options=(), health_name=SERVICE
-    ) -> AsyncIterator["GrpcService"]:
+    ) -> AsyncIterator[GrpcService]:
         server = grpc.aio.server(options=options)
         wire_grpc.add_CleanupHandlerServicer_to_server(self, server)
         if self._tells_health:
@@ -137,7 +136,7 @@ async def refusing_server() -> AsyncIterator[tuple[str, list[int]]]:
                 elif kind == _HEADERS:
                     refused.append(stream)
                     send(_RST_STREAM, 0, stream, _REFUSED_STREAM)
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError:
             writer.close()
 
     server = await asyncio.start_server(take, "127.0.0.1", 0)

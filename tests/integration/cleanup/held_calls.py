@@ -2,10 +2,9 @@
 
 import asyncio
 from collections.abc import Callable
+from typing import override
 
-from typing_extensions import override
-
-from garbagetruck.cluster.handlers.blocking import ResultT, RunBlocking
+from garbagetruck.cluster.handlers.blocking import RunBlocking
 
 
 class HeldCalls(RunBlocking):
@@ -25,7 +24,7 @@ class HeldCalls(RunBlocking):
         self._may_pass.set()
 
     @override
-    async def __call__(self, call: Callable[[], ResultT], /) -> ResultT:
+    async def __call__[ResultT](self, call: Callable[[], ResultT], /) -> ResultT:
         if not self._may_pass.is_set():
             self.held.set()
         await self._may_pass.wait()

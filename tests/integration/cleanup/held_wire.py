@@ -44,7 +44,7 @@ class HeldWire:
             client.close()
 
     @asynccontextmanager
-    async def served(self, port: int = 0) -> AsyncIterator["HeldWire"]:
+    async def served(self, port: int = 0) -> AsyncIterator[HeldWire]:
         pumps: set[asyncio.Task[None]] = set()
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -37,7 +37,7 @@ class Service:
         return await self.answer(request)
 
     @asynccontextmanager
-    async def served(self) -> AsyncIterator["Service"]:
+    async def served(self) -> AsyncIterator[Service]:
         application = web.Application()
         application.router.add_route("*", "/{anything:.*}", self._take)
         runner = web.AppRunner(application, shutdown_timeout=0.1)

@@ -2,8 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.machine.reads.pages import Page

@@ -109,7 +109,7 @@ class S3Server:
                 if refused.code != 503:  # MinIO listens before it is ready
                     return refused.code == self.STATUS_WHEN_READY
                 time.sleep(LOOK_S)
-            except (URLError, OSError):
+            except URLError, OSError:
                 time.sleep(LOOK_S)
         return False
 

@@ -87,7 +87,7 @@ async def leader(root: Path) -> AsyncIterator[FileHandler]:
         yield handler
 
 
-def begin(root: Path, point: str) -> "subprocess.Popen[bytes]":
+def begin(root: Path, point: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", PROCESS, str(root), point, "42"])
 
 

@@ -6,10 +6,10 @@ Every server here is real, and on loopback, which the handlers are allowed by na
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import override
 
 import grpc
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.grpc import SERVICE, make_grpc_handler_factory

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.cluster.handlers.blocking import HOPS_MAX, ResultT
+from garbagetruck.cluster.handlers.blocking import HOPS_MAX
 from garbagetruck.cluster.handlers.file import handler, make_file_handler_factory, removal
 from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.paths import Place
@@ -35,7 +35,7 @@ def answers() -> Iterator[threading.Event]:
 
 
 @asynccontextmanager
-async def threads_of_a_node() -> AsyncIterator[Callable[[Callable[[], ResultT]], asyncio.Future[ResultT]]]:
+async def threads_of_a_node[ResultT]() -> AsyncIterator[Callable[[Callable[[], ResultT]], asyncio.Future[ResultT]]]:
     pool, loop = ThreadPoolExecutor(BLOCKING_THREADS), asyncio.get_running_loop()
     try:
         yield lambda call: loop.run_in_executor(pool, call)

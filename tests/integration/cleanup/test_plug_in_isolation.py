@@ -6,9 +6,9 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import MappingProxyType
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.cleanup import wrappers
 from garbagetruck.cluster.cleanup.registry import build_registry

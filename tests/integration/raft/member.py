@@ -36,7 +36,7 @@ class Reporter:
     def capture(self) -> Capture:
         return Capture(self._applied_index, self._pieces(encode_entries(self._entries)))
 
-    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes, None]:
+    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes]:
         for begin in range(0, len(content), PIECE_BYTES):
             yield content[begin : begin + PIECE_BYTES]
 

@@ -90,7 +90,7 @@ class Recorder:
     def capture(self) -> Capture:
         return Capture(self.applied_index, self._pieces(encode_entries(self.entries)))
 
-    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes, None]:
+    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes]:
         for begin in range(0, len(content), PIECE_BYTES):
             yield content[begin : begin + PIECE_BYTES]
 
@@ -244,7 +244,7 @@ class Trio:
                 replica = self.replicas[leader]
                 try:
                     await replica.change_voters(change, term=replica.status.term)
-                except (ChangeRefused, NotLeader):
+                except ChangeRefused, NotLeader:
                     await asyncio.sleep(POLL_S)  # the bell may have rung already
                 else:
                     return leader

@@ -35,7 +35,7 @@ async def call(port: int, context: ssl.SSLContext | None, *messages: wire.Messag
         writer.write(encode_frame(message))
     try:
         return await reader.read()
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return b""
     finally:
         writer.close()

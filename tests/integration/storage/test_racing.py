@@ -9,10 +9,9 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import cast
+from typing import cast, override
 
 import pytest
-from typing_extensions import override
 
 import garbagetruck
 from garbagetruck.cluster.backup.archiving.archiver import (

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import asyncpg
 import pytest
@@ -42,7 +41,6 @@ from tests.support.waiting import eventually
 LEASES = 20
 MOVED_TTL_S = 6.0
 TO_THE_END = Point()
-ResultT = TypeVar("ResultT")
 
 
 @pytest.fixture
@@ -84,7 +82,7 @@ def lose_everything(cluster: Kept, data_dir: Path) -> None:
     cluster.config.write_text(cluster.config.read_text().replace(str(former), str(data_dir)))
 
 
-async def in_thread(call: Callable[[], ResultT]) -> ResultT:
+async def in_thread[ResultT](call: Callable[[], ResultT]) -> ResultT:
     """A restore has a loop of its own."""
     return await asyncio.to_thread(call)
 

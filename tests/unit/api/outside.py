@@ -50,13 +50,13 @@ class Outside:
             raise self.failure
         return self.kept
 
-    async def save(self) -> AsyncGenerator[bytes, None]:
+    async def save(self) -> AsyncGenerator[bytes]:
         if self.failure is not None:
             raise self.failure
         yield b"first"
         yield b"last"
 
-    async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
+    async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified]:
         if self.failure is not None:
             raise self.failure
         found = next((each for each in self.kept if each.id == snapshot_id), None)

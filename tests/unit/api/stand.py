@@ -226,7 +226,7 @@ class Tally:
         self.started: list[str] = []
         self.some_finished = asyncio.Event()
 
-    def create_method_observer(self, service: str, method: str, kind: str) -> "MethodTally":
+    def create_method_observer(self, service: str, method: str, kind: str) -> MethodTally:
         assert kind in {"unary", "server_stream", "bidi_stream"}
         return MethodTally(self, f"{service}/{method}")
 

@@ -5,9 +5,7 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import cast
-
-from typing_extensions import override
+from typing import cast, override
 
 from garbagetruck.cluster.backup.archiving.archiver import (
     ArchiveProgress,

@@ -5,10 +5,9 @@ import signal
 import sys
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, cast, override
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.processes import Drain

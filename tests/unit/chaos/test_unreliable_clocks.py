@@ -149,7 +149,7 @@ print(round(off_s), round(time.time_ns() / 1e9 - datetime.now(UTC).timestamp()),
 
 
 @pytest.fixture
-def jumped(tmp_path: Path) -> "subprocess.Popen[str]":
+def jumped(tmp_path: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-c", JUMPED, str(tmp_path / "n1.clocks")],
         stdin=subprocess.PIPE,
@@ -160,7 +160,7 @@ def jumped(tmp_path: Path) -> "subprocess.Popen[str]":
 
 @pytest.mark.long
 async def test_process_wide_jump_spares_grpc_deadlines(
-    jumped: "subprocess.Popen[str]",
+    jumped: subprocess.Popen[str],
 ) -> None:
     with jumped:
         assert jumped.stdin is not None

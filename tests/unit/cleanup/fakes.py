@@ -3,10 +3,9 @@
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter

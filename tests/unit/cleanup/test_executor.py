@@ -3,9 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError
 from garbagetruck.cluster.config.executor import ExecutorSettings

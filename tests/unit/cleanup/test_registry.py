@@ -6,10 +6,9 @@ import inspect
 import threading
 from collections.abc import Mapping
 from importlib.metadata import EntryPoint, EntryPoints
-from typing import ClassVar
+from typing import ClassVar, override
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.registry import (
     ENTRY_POINT_GROUP,

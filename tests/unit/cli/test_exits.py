@@ -7,12 +7,11 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, override
 
 import grpc
 import pytest
 from typer.testing import CliRunner
-from typing_extensions import override
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.arguments.flags import Invocation

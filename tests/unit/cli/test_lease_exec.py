@@ -190,7 +190,7 @@ async def test_ignored_sigterm_kills_process_tree(cluster: Cluster, capsys, tmp_
 def _is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

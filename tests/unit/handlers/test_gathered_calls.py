@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
 
 import pytest
 
@@ -15,8 +14,6 @@ from garbagetruck.cluster.handlers import blocking
 from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, HOPS_MAX, GatheredCalls, run_directly
 from tests.integration.cleanup.held_calls import HeldCalls
 from tests.unit.cleanup.stage import turns
-
-T = TypeVar("T")
 
 
 def fail(_: None) -> None:
@@ -42,7 +39,7 @@ async def test_waiting_calls_are_batched_within_bounds(monkeypatch, calls_per_ho
     hops: list[int] = []
     in_flight = in_flight_max = 0
 
-    async def count(call: Callable[[], T]) -> T:
+    async def count[T](call: Callable[[], T]) -> T:
         nonlocal in_flight, in_flight_max
         in_flight += 1
         in_flight_max = max(in_flight_max, in_flight)
@@ -70,7 +67,7 @@ async def test_waiting_calls_are_batched_within_bounds(monkeypatch, calls_per_ho
 async def test_call_cancelled_while_queued_is_not_run() -> None:
     gate, ran = asyncio.Event(), list[int]()
 
-    async def wait(call: Callable[[], T]) -> T:
+    async def wait[T](call: Callable[[], T]) -> T:
         await gate.wait()
         return call()
 

@@ -83,7 +83,7 @@ class Promises:
     """The tokens of the leases since the last restore whose names were drawn. No lost lease can have such a name."""
     unreported: set[Key] = field(default_factory=set)
     last_token: int = 0
-    quarantine: "Quarantine | None" = None
+    quarantine: Quarantine | None = None
     claims_after_a_restore: int = 0
     claimed_until_ms: dict[Key, int] = field(default_factory=dict)
     finishing: set[Key] = field(default_factory=set)

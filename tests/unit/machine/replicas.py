@@ -7,9 +7,9 @@
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records import Succession, codec

@@ -3,13 +3,13 @@
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import override
 from unittest.mock import patch
 from zlib import crc32
 
 import msgspec
 import pytest
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.lost_writes.lost_ttls import longest_ttl_by_namespace, ttls_in_state

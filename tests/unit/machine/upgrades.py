@@ -5,10 +5,10 @@ backup that may be from before the upgrade, and the entries after it.
 """
 
 from dataclasses import dataclass, field
+from typing import override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine

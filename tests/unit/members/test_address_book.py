@@ -5,7 +5,6 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace as with_
@@ -20,8 +19,6 @@ from garbagetruck.cluster.raft.log import LogStatus, Role
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from tests.support.machine_driver import MachineDriver, founder, member
 from tests.unit.replication.rig import turns
-
-T = TypeVar("T")
 
 
 def place(number: int) -> MemberAddresses:
@@ -67,7 +64,7 @@ def test_merge_keeps_first_of_duplicate_members() -> None:
     assert merge_addresses((place(1), moved), (place(2), follows, place(3))) == (place(1), moved, place(3))
 
 
-def at_once(call: Callable[[], T], /) -> "asyncio.Future[T]":
+def at_once[T](call: Callable[[], T], /) -> asyncio.Future[T]:
     done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     done.set_result(call())
     return done

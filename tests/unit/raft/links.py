@@ -55,7 +55,7 @@ class FakeLink:
         self.is_open = True
         self.frame_bytes_max = 0
 
-    def open(self) -> "FakeLink":
+    def open(self) -> FakeLink:
         self._owner.on_open(self)
         return self
 
@@ -89,7 +89,7 @@ class FakeLink:
 class Plug:
     """A connection of a bare node."""
 
-    def __init__(self, transport: "BareTransport", peer_id: str) -> None:
+    def __init__(self, transport: BareTransport, peer_id: str) -> None:
         self.sent: list[wire.Message] = []
         self._transport = transport
         self._peer_id = peer_id

@@ -3,8 +3,7 @@
 import asyncio
 import random
 from itertools import cycle
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.raft.connections import Admission, Peering
 from garbagetruck.cluster.raft.network import LinkOwner, Network, Refusals

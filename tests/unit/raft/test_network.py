@@ -5,13 +5,12 @@ import errno
 import os
 import socket
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, override
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pysyncobj.pipe_notifier import PipeNotifier
-from typing_extensions import override
 
 from garbagetruck.cluster.raft import network as network_module
 from garbagetruck.cluster.raft import wire

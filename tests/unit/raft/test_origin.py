@@ -35,7 +35,7 @@ class Node:
         self.membership.origin.prepare_to_hash_first_entry(at_first=True)
         self.admission = self.membership.create_admission(frozenset({*TRIO, "n4"}) - {node_id}, 3)
 
-    def apply(self, *entries: Entry) -> "Node":
+    def apply(self, *entries: Entry) -> Node:
         self.membership.origin.on_applied(entries)
         return self
 
@@ -43,7 +43,7 @@ class Node:
     def met(self) -> dict[str, str]:
         return self.membership.met.load()
 
-    def refuses(self, other: "Node") -> str | None:
+    def refuses(self, other: Node) -> str | None:
         """Why it refuses that node, which called it or was called."""
         expected = other.node_id if other.node_id < self.node_id else None
         return self.admission.reason_to_refuse(other.admission.build_hello(to=self.node_id), expected, None)

@@ -33,7 +33,7 @@ NAMES = ("n1", "n2", "n3")
 class Node:
     """One of the three; it leads while `leading`."""
 
-    def __init__(self, trio: "Trio", node_id: str) -> None:
+    def __init__(self, trio: Trio, node_id: str) -> None:
         self.id = node_id
         self.trio = trio
         self.leading = False

@@ -3,8 +3,7 @@
 import asyncio
 import random
 from collections.abc import Sequence
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.settings import ClockSection, QueueSection

@@ -4,10 +4,10 @@ import asyncio
 import re
 import weakref
 from collections.abc import Mapping
+from typing import override
 from zlib import crc32
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.config.settings import SKIPPED_ENTRIES
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew

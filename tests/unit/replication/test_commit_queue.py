@@ -25,7 +25,7 @@ async def held_rig(bounds: QueueSection | None = None) -> Rig:
     return rig
 
 
-def submit(rig: Rig, *numbers: int, timeout_s: float = 5.0) -> "asyncio.Task[tuple[object, ...]]":
+def submit(rig: Rig, *numbers: int, timeout_s: float = 5.0) -> asyncio.Task[tuple[object, ...]]:
     async def run() -> tuple[object, ...]:
         return await rig.queue.submit([acquire(number) for number in numbers], timeout_s=timeout_s)
 

@@ -63,7 +63,7 @@ class Rig:
         bounds = MessageBounds(operations_max, 1 << 20, outstanding_max)
         self.forwarder = Forwarder(link=self.link, bounds=bounds, on_fatal=self.fatal.append)
 
-    def submit(self, *numbers: int, leader: str = "n2", timeout_s: float = 5.0) -> "asyncio.Task[tuple[object, ...]]":
+    def submit(self, *numbers: int, leader: str = "n2", timeout_s: float = 5.0) -> asyncio.Task[tuple[object, ...]]:
         async def run() -> tuple[object, ...]:
             return await self.forwarder.submit(leader, tuple(acquire(n) for n in numbers), timeout_s=timeout_s)
 

@@ -4,10 +4,9 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from operator import call
-from typing import ParamSpec, TypeVar
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.snapshots.capturing import Capture as MachineCapture
@@ -17,15 +16,12 @@ from garbagetruck.cluster.replication import machine_snapshots
 from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots
 from tests.unit.replication.rig import Rig, acquire, turns
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class AtOnce(Executor):
     """Has done what it is given when it takes it."""
 
     @override
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         done: Future[T] = Future()
         done.set_result(fn(*args, **kwargs))
         return done

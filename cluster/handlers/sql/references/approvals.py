@@ -61,7 +61,7 @@ async def approve(transactions: Transactions, declaration: Declaration, token: s
 def _read_token(declaration: Declaration, token: str) -> _Token:
     try:
         read = msgspec.msgpack.decode(base64.urlsafe_b64decode(token), type=_Token)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         read = None
     if read is None or read.name != declaration.name:
         raise RowsUnknownError(f"the token is not one of the references {declaration.name}; ask again what waits")

@@ -1,15 +1,12 @@
 """Records the holders that go missing, and those that return."""
 
 from itertools import takewhile
-from typing import TypeVar
 
 from garbagetruck.base.kinds import HEARTBEAT, LeaseKind
 from garbagetruck.cluster.machine.holders.brakes import brake_scopes, departures, fleet, idle_holders, releasing
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS, EventType, Lease, Namespace, Session, sentences
 from garbagetruck.cluster.machine.state import State, kinds
-
-K = TypeVar("K")
 
 
 def is_timer(state: State, lease: Lease) -> bool:
@@ -76,7 +73,7 @@ def record_missing_holder(state: State, name: str, holder: str) -> None:
         fleet.set_held_by_fleet_brake(state, name, is_held=True)
 
 
-def _add_awaited_holder(state: State, missing: dict[K, None], holder: K) -> None:
+def _add_awaited_holder[K](state: State, missing: dict[K, None], holder: K) -> None:
     """Add a holder to a brake's set of missing holders, unless the set has reached its size limit."""
     if len(missing) < brake_scopes.AWAITED_MAX or not state.features.missing_holders_bound:
         missing[holder] = None

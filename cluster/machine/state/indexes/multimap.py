@@ -1,13 +1,9 @@
 """A map from each key to several values, which is small when most keys have only one."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class Multimap(Generic[K, V]):
+class Multimap[K, V]:
     """A map from each key to a set of values, in insertion order.
 
     Most keys have only one value, which is stored directly to save the memory of a container.

@@ -5,15 +5,12 @@ from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterator, MutableSequence
 from itertools import islice
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 
 class _Ordered(Protocol):
     def __lt__(self, other: Any, /) -> bool: ...
 
-
-K = TypeVar("K")
-S = TypeVar("S", bound=_Ordered)
 
 SORTED_BLOCK_MAX = 1_024
 UNSORTED_MAX = 8_192
@@ -28,7 +25,7 @@ def _make_block(values: list[Any]) -> MutableSequence[Any]:
     return array("Q", values) if isinstance(values[0], int) else values
 
 
-class SortedSets(Generic[K, S]):
+class SortedSets[K, S: _Ordered]:
     """A map from each key to a sorted set, which uses 8 bytes per value.
 
     Each set is split into blocks, so that an insertion or removal moves only a few values. Many values are removed

@@ -1,8 +1,7 @@
 """The table of the handlers' responses about unfinished cleanups."""
 
 from operator import attrgetter
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.machine.records import AnswerKind, HandlerAnswer, ResourceKey

@@ -3,16 +3,13 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from itertools import repeat
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 import xxhash
 
 from garbagetruck.cluster.machine.state import lease_ids
 from garbagetruck.cluster.machine.state.tables.views import Numbered, TableView, View
-
-K = TypeVar("K")
-Row = TypeVar("Row")
 
 HASH_BITS = 64
 DIGEST_MASK = (1 << HASH_BITS) - 1
@@ -98,7 +95,7 @@ class BaseTable(ABC):
         """Close the table's copy-on-write view, so that the old versions of changed rows are no longer saved for it."""
         self._view = None
 
-    def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
+    def _open_view[K, Row](self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
         assert self._view is None, "a table must have at most one view open at a time"
         self.flush_pending()
         self._view = TableView(order, row_of)

@@ -5,8 +5,7 @@ This module only stores the records. The rules are in `leasing/comebacks.py`. Th
 
 from collections import Counter
 from collections.abc import Iterator
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine.records import Absence, HolderKey, ResourceKey, Returning
 from garbagetruck.cluster.machine.records import Admission as Admission  # noqa: PLC0414 - for `moved.py`

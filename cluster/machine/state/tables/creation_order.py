@@ -3,14 +3,11 @@
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
 
 BLOCK_KEYS_MAX = 512
 
 
-class CreationOrder(Generic[K]):
+class CreationOrder[K]:
     """A sequence of keys, each with an increasing number that is never reused.
 
     A paginated list or a snapshot can resume after any number. The keys are stored in blocks, so a removal shifts the

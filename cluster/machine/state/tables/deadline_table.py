@@ -3,24 +3,20 @@
 from collections.abc import Sequence
 from itertools import chain
 from operator import attrgetter
-from typing import TypeVar
+from typing import override
 
 import xxhash
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import Lease, Session
 from garbagetruck.cluster.machine.state.tables.base import encode, sum_of_hashes
 from garbagetruck.cluster.machine.state.tables.plain_tables import Table
 
-K = TypeVar("K")
-D = TypeVar("D", Lease, Session)
-
 _hash_bytes = xxhash.xxh3_64_intdigest
 _token_and_times = attrgetter("token", "ttl_ms", "deadline_ms")
 
 
-class DeadlineTable(Table[K, D]):
+class DeadlineTable[K, D: (Lease, Session)](Table[K, D]):
     """A table of leases or sessions, optimised for renewals, which are by far their most frequent change.
 
     A record's hash is the sum of two hashes. One covers the fields that a renewal leaves unchanged. The other covers

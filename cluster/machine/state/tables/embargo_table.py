@@ -1,8 +1,7 @@
 """The table of the names and targets that cannot be leased again yet."""
 
 from operator import attrgetter
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine.records import Embargo, ResourceKey
 from garbagetruck.cluster.machine.state.indexes import TargetIndex

@@ -1,8 +1,7 @@
 """The table of the erasures that stand: see `erasing`. It was added in feature level 13."""
 
 from collections import Counter
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine.records import Erasure, ResourceKey
 from garbagetruck.cluster.machine.state.tables.base import DigestSum

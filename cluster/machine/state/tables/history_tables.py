@@ -3,19 +3,15 @@
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import repeat
-from typing import TypeVar
+from typing import override
 
 import xxhash
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import Record, Tombstone
 from garbagetruck.cluster.machine.state.tables.base import BACKLOG_MAX, DIGEST_MASK, HASH_BITS, DigestSum
 from garbagetruck.cluster.machine.state.tables.creation_order import CreationOrder
 from garbagetruck.cluster.machine.state.tables.plain_tables import Table
 from garbagetruck.cluster.machine.state.tables.sizes import encode_and_estimate_sizes
-
-K = TypeVar("K")
-R = TypeVar("R", bound=Record)
 
 WEIGHT_BITS = 32
 WEIGHT_MASK = (1 << WEIGHT_BITS) - 1
@@ -25,7 +21,7 @@ _weigh_tombstones = lru_cache(maxsize=1)(encode_and_estimate_sizes)
 """A cached `encode_and_estimate_sizes`, because the tables `tombstones` and `deletions` receive the same records."""
 
 
-class HistoryTable(Table[K, R]):
+class HistoryTable[K, R: Record](Table[K, R]):
     """A table of history records, such as ended leases, with a memory estimate that is the same on every node.
 
     A full table evicts one row for each new row. So that eviction need not encode the row again, `_numbers` stores each
@@ -133,7 +129,7 @@ class HistoryTable(Table[K, R]):
         return entry >> WEIGHT_BITS
 
 
-class LargeHistoryTable(HistoryTable[K, R]):
+class LargeHistoryTable[K, R: Record](HistoryTable[K, R]):
     """A history table whose rows can be large, so that fewer of them fit into a snapshot chunk."""
 
     ROWS_PER_PART_MAX = 250

@@ -13,10 +13,9 @@ import struct
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import KeepBlock, Reading, ResourceKey
 from garbagetruck.cluster.machine.state.tables.base import DigestSum

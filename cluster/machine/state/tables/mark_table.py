@@ -2,8 +2,7 @@
 
 from collections import Counter
 from operator import attrgetter
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine.records import Marked, ResourceKey
 from garbagetruck.cluster.machine.state.tables.base import DigestSum

@@ -2,20 +2,15 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Generic, TypeVar
-
-from typing_extensions import override
+from typing import override
 
 from garbagetruck.cluster.machine.records import Record
 from garbagetruck.cluster.machine.state.tables.base import BACKLOG_MAX, BaseTable, DigestSum, encode, sum_of_hashes
 from garbagetruck.cluster.machine.state.tables.creation_order import CreationOrder
 from garbagetruck.cluster.machine.state.tables.views import CopiedView, TableView, View
 
-K = TypeVar("K")
-R = TypeVar("R", bound=Record)
 
-
-class PlainTable(BaseTable, Generic[K, R]):
+class PlainTable[K, R: Record](BaseTable):
     """A table that stores immutable records by key in a dictionary."""
 
     def __init__(
@@ -97,7 +92,7 @@ class PlainTable(BaseTable, Generic[K, R]):
         return sum_of_hashes(map(encode, rows), self._salt)
 
 
-class Table(PlainTable[K, R]):
+class Table[K, R: Record](PlainTable[K, R]):
     """A table whose rows have increasing numbers, so that reading it in pages or parts can resume after any row."""
 
     def __init__(
@@ -172,7 +167,7 @@ class Table(PlainTable[K, R]):
         return self._numbers.setdefault(key, self._order.last() + 1)
 
 
-class TallyTable(PlainTable[K, R]):
+class TallyTable[K, R: Record](PlainTable[K, R]):
     """A table of counters that change with nearly every operation.
 
     To save time, the intermediate values of a row that changes repeatedly are not hashed.

@@ -9,11 +9,11 @@ from array import array
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate
+from typing import override
 
 import msgspec
 import xxhash
 from isal import isal_zlib
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.state.indexes import HashedNumbers

@@ -60,7 +60,7 @@ class ResourceRows:
 
     def extend(self, numbers: Sequence[int], names: Iterable[str], rows: Iterable[bytes]) -> None:
         """Pack and append rows. Their numbers must be increasing."""
-        self._order.extend(numbers, list(map(_pack_row, names, rows)))
+        self._order.extend(numbers, list(map(_pack_row, names, rows, strict=False)))
 
     def bulk_load(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
         """Append rows from a snapshot as one block, without compressing them. Their numbers must be increasing."""

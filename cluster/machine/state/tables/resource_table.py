@@ -10,10 +10,10 @@ import unicodedata
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, takewhile
 from operator import attrgetter
+from typing import override
 
 import msgspec
 import xxhash
-from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import Labels, Resource, ResourceKey
 from garbagetruck.cluster.machine.state.indexes import HashedNumbers, SortedSets
@@ -202,7 +202,7 @@ class ResourceTable(BaseTable):
             changed = self._changed
             self._changed = {}
             rows = [encode(each.fields_to_write()) for each in changed.values()]
-            old_rows = list(map(self._rows.replace, changed, map(_name, changed.values()), rows))
+            old_rows = list(map(self._rows.replace, changed, map(_name, changed.values()), rows, strict=False))
             self._update_size_digest_and_view(changed, old_rows, rows)
 
     @override

@@ -3,23 +3,19 @@
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Generic, Protocol, TypeVar
-
-K = TypeVar("K")
-K_co = TypeVar("K_co", covariant=True)
-Row = TypeVar("Row")
+from typing import Any, Protocol
 
 NO_ROW: tuple[int, Any] = (1 << 64, None)
 """A sentinel (number, key) pair that marks the end of an iteration. Its number is higher than any row's."""
 
 
-class Numbered(Protocol[K_co]):
+class Numbered[K](Protocol):
     """A collection whose items have increasing numbers, such as `CreationOrder`."""
 
     def last(self) -> int:
         """Return the highest number that was ever added, or 0 if there was none."""
 
-    def after(self, number: int, /) -> Iterator[tuple[int, K_co]]:
+    def after(self, number: int, /) -> Iterator[tuple[int, K]]:
         """Iterate over the (number, item) pairs after `number`, in increasing order."""
 
 
@@ -43,7 +39,7 @@ class CopiedView:
         return [self._rows.popleft() for _ in range(min(rows_max, len(self._rows)))]
 
 
-class TableView(Generic[K, Row]):
+class TableView[K, Row]:
     """A copy-on-write view of a table, which can be read in parts, oldest row first, while the table changes.
 
     The table calls `save_before_replace` or `save_before_remove` for each change. The view saves a row only at its

@@ -10,10 +10,8 @@ import sqlite3
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import ClassVar, override
 from urllib.parse import quote
-
-from typing_extensions import override
 
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
@@ -27,8 +25,6 @@ from garbagetruck.cluster.handlers.interface import (
 KEY_BYTES_MAX = 512
 BUSY_TIMEOUT_S = 2.0
 OPTIONS = ("database", "table", "key_column", "token_column")
-
-T = TypeVar("T")
 
 
 class SqliteRowsHandler(Handler):
@@ -84,10 +80,10 @@ class SqliteRowsHandler(Handler):
         except sqlite3.Error as error:
             return CleanupResult.failed(str(error))
 
-    async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def _run[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         return await asyncio.to_thread(self._with_connection, work)
 
-    def _with_connection(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _with_connection[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         # Never create the database, because every row would seem to be gone from an empty one.
         address = f"file:{quote(self._database)}?mode=rw"
         with closing(sqlite3.connect(address, uri=True, timeout=BUSY_TIMEOUT_S)) as connection:

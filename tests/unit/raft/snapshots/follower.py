@@ -63,7 +63,7 @@ def leaders_snapshot(index: int) -> tuple[str, bytes]:
 class Inline(Executor):
     """Runs each job at once. A power loss is raised to the submitter."""
 
-    def submit(self, job: Callable[..., Any], /, *arguments: Any, **named: Any) -> "Future[Any]":
+    def submit(self, job: Callable[..., Any], /, *arguments: Any, **named: Any) -> Future[Any]:
         future: Future[Any] = Future()
         try:
             future.set_result(job(*arguments, **named))
@@ -131,7 +131,7 @@ class Follower:
     def capture(self) -> Capture:
         return Capture(self.applied_index, self._pieces(encode_entries(self.entries)))
 
-    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes, None]:
+    async def _pieces(self, content: bytes) -> AsyncGenerator[bytes]:
         for begin in range(0, len(content), 2_000):
             yield content[begin : begin + 2_000]
 

@@ -3,7 +3,6 @@
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 from zlib import crc32
 
 import pytest
@@ -15,7 +14,6 @@ from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.snapshots.transfer import RESEND_NS, Sender
 from tests.unit.raft.links import VirtualTime
 
-ResultT = TypeVar("ResultT")
 HEARTBEAT_NS = 100_000_000
 TERM = 3
 
@@ -41,7 +39,7 @@ class Bench:
         self.sender.start_transfer("n2")
 
     @staticmethod
-    def _at_once(job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
+    def _at_once[ResultT](job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         done(job())
 
     def take(self, index: int) -> None:
