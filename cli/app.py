@@ -334,7 +334,8 @@ class Root(TyperGroup):
 app = typer.Typer(
     cls=Root,
     name="garbagetruck",
-    help="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n" + NOT_A_LOCK_HINT,
+    description="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n"
+    + NOT_A_LOCK_HINT,
     epilog=format_examples(
         "garbagetruck up",
         "garbagetruck run -- python train.py",
@@ -372,7 +373,7 @@ def enable_garbage_collector(
             callback=_handle_version_flag,
             is_eager=True,
             allow_from_autoenv=False,
-            help="Print the version.",
+            description="Print the version.",
         ),
     ] = False,
 ) -> None:

@@ -3,8 +3,8 @@
 import asyncio
 import json
 import os
-import signal
 from pathlib import Path
+from signal import SIGKILL, Signals
 
 from garbagetruck.base.addresses import split_address
 from garbagetruck.base.children import python
@@ -68,13 +68,13 @@ class WorkerProcess:
         """The last lines of the worker's log, for error messages."""
         return " / ".join(proc.read_log_tail(self._log, LOG_LINES))
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, number: Signals) -> None:
         """Send a signal to the worker's process, unless it has exited."""
         if self.process is not None and self.exit_code is None:
             proc.send_signal(self.process.pid, number)
 
     async def kill(self) -> None:
-        self.signal(signal.SIGKILL)
+        self.signal(SIGKILL)
         if self.process is not None:
             await self.process.wait()
 

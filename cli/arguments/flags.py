@@ -71,14 +71,16 @@ def parse_positive_duration_flag(text: str) -> int:
     return value
 
 
-def duration_option(*names: str, help: str) -> Any:  # noqa: A002  # typer calls it `help`
+def duration_option(*names: str, description: str) -> Any:
     """Declare a flag that takes a duration such as `30s`, and converts it to milliseconds."""
-    return typer.Option(*names, parser=parse_duration_flag, metavar="DURATION", help=help)
+    return typer.Option(*names, parser=parse_duration_flag, metavar="DURATION", description=description)
 
 
-def positive_duration_option(*names: str, help: str, envvar: str | None = None) -> Any:  # noqa: A002  # typer's name
+def positive_duration_option(*names: str, description: str, envvar: str | None = None) -> Any:
     """Declare a flag that takes a duration above zero, and converts it to milliseconds."""
-    return typer.Option(*names, envvar=envvar, parser=parse_positive_duration_flag, metavar="DURATION", help=help)
+    return typer.Option(
+        *names, envvar=envvar, parser=parse_positive_duration_flag, metavar="DURATION", description=description
+    )
 
 
 def parse_time_flag(text: str) -> Moment:
@@ -89,9 +91,9 @@ def parse_time_flag(text: str) -> Moment:
         raise typer.BadParameter(str(error)) from error
 
 
-def time_option(*names: str, help: str) -> Any:  # noqa: A002  # typer calls it `help`
+def time_option(*names: str, description: str) -> Any:
     """Declare a flag that takes a time, and converts it to a `Moment`."""
-    return typer.Option(*names, parser=parse_time_flag, metavar="TIME", help=help)
+    return typer.Option(*names, parser=parse_time_flag, metavar="TIME", description=description)
 
 
 def parse_time_range(since: Moment | None, until: Moment | None) -> dict[str, Any]:
@@ -110,9 +112,9 @@ def _reject_empty_value(context: typer.Context, parameter: typer.CallbackParam, 
     return value
 
 
-def filter_option(*names: str, help: str, metavar: str | None = None) -> Any:  # noqa: A002  # typer calls it `help`
+def filter_option(*names: str, description: str, metavar: str | None = None) -> Any:
     """Declare a filter flag. Omitting the flag selects everything, but passing an empty value is an error."""
-    return typer.Option(*names, callback=_reject_empty_value, metavar=metavar, help=help)
+    return typer.Option(*names, callback=_reject_empty_value, metavar=metavar, description=description)
 
 
 def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[str, str]:
@@ -136,7 +138,7 @@ def choice_option(noun: str, known: Sequence[str], which: str = "with this", mor
     The command validates the values with `validate_choices`.
     """
     text = f"Only {which} {noun}; may be repeated: {', '.join(known)}.{more}"
-    return typer.Option(f"--{noun}", metavar=noun.upper(), help=text)
+    return typer.Option(f"--{noun}", metavar=noun.upper(), description=text)
 
 
 def validate_choices(texts: list[str] | None, known: list[str], noun: str) -> list[str]:
@@ -151,7 +153,7 @@ def validate_choices(texts: list[str] | None, known: list[str], noun: str) -> li
 
 
 def _declare_credential_file_option(name: str, text: str) -> Any:
-    return typer.Option(envvar=f"{ENV_PREFIX}_{name}", metavar="FILE", help=text)
+    return typer.Option(envvar=f"{ENV_PREFIX}_{name}", metavar="FILE", description=text)
 
 
 CREDENTIALS = ("token_file", "tls_authority", "tls_certificate", "tls_key")
@@ -166,7 +168,8 @@ SELECTION = ("label", "selector")
 Root = Annotated[
     str,
     typer.Option(
-        metavar="DIR", help="The local folder of a per_host handler. Its host id is added to the cleanup as `host`."
+        metavar="DIR",
+        description="The local folder of a per_host handler. Its host id is added to the cleanup as `host`.",
     ),
 ]
 
@@ -184,18 +187,21 @@ class Invocation:
             envvar=f"{ENV_PREFIX}_ENDPOINTS",
             metavar="HOST:PORT,...",
             show_default=False,
-            help="Addresses of nodes; one reachable node is enough. Default: 127.0.0.1:7101 to 7103, as for `up`.",
+            description="Addresses of nodes; one reachable node is enough. Default: 127.0.0.1:7101 to 7103, as for"
+            " `up`.",
         ),
     ] = DEFAULT_ENDPOINTS
     namespace: Annotated[
-        str, typer.Option("--namespace", "-n", envvar=f"{ENV_PREFIX}_NAMESPACE", help="Namespace to work in.")
+        str, typer.Option("--namespace", "-n", envvar=f"{ENV_PREFIX}_NAMESPACE", description="Namespace to work in.")
     ] = "default"
-    output: Annotated[Output, typer.Option("--output", "-o", envvar=f"{ENV_PREFIX}_OUTPUT", help="Output format.")] = (
-        Output.TABLE
-    )
+    output: Annotated[
+        Output, typer.Option("--output", "-o", envvar=f"{ENV_PREFIX}_OUTPUT", description="Output format.")
+    ] = Output.TABLE
     timeout: Annotated[
         int,
-        positive_duration_option(envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long a call may take, retries included."),
+        positive_duration_option(
+            envvar=f"{ENV_PREFIX}_TIMEOUT", description="How long a call may take, retries included."
+        ),
     ] = DEFAULT_TIMEOUT  # type: ignore[assignment]  # typer parses defaults, too
     token_file: Annotated[
         str, _declare_credential_file_option("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")
@@ -205,31 +211,32 @@ class Invocation:
     ] = ""
     tls_certificate: Annotated[str, _declare_credential_file_option("TLS_CERTIFICATE", "Your client certificate.")] = ""
     tls_key: Annotated[str, _declare_credential_file_option("TLS_KEY", "The private key of your certificate.")] = ""
-    all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
+    all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", description="In every namespace.")] = False
     request_id: Annotated[
-        str, typer.Option(metavar="UUID", help="An id for this change, so that repeating the command is harmless.")
+        str,
+        typer.Option(metavar="UUID", description="An id for this change, so that repeating the command is harmless."),
     ] = ""
     yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Do not ask for confirmation. Required without a terminal.")
+        bool, typer.Option("--yes", "-y", description="Do not ask for confirmation. Required without a terminal.")
     ] = False
     limit: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=1000000,
+            ge=1,
+            le=1000000,
             metavar="N",
-            help=f"List at most N rows. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
+            description=f"List at most N rows. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
         ),
     ] = None
-    all: Annotated[bool, typer.Option("--all", help="List everything, even at a terminal.")] = False
+    all: Annotated[bool, typer.Option("--all", description="List everything, even at a terminal.")] = False
     page_token: Annotated[
-        str, typer.Option(metavar="TOKEN", help="Continue where an earlier list ended (next_page_token).")
+        str, typer.Option(metavar="TOKEN", description="Continue where an earlier list ended (next_page_token).")
     ] = ""
     label: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only with this label; may be repeated.")
+        list[str] | None, typer.Option(metavar="KEY=VALUE", description="Only with this label; may be repeated.")
     ] = None
     selector: Annotated[
-        str, filter_option("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
+        str, filter_option("--selector", "-l", metavar="KEY=VALUE,...", description="Only with all these labels.")
     ] = ""
     allows_unusable_token: bool = False
     """True if the command calls the cluster even when its access token is unusable, such as an empty token file.

@@ -61,13 +61,13 @@ def _declare_option(setting: Setting) -> object:
     """Return the annotation that tells typer how to read the setting's value. The cluster checks its bounds."""
     match setting.unit:
         case Unit.COUNT:
-            return Annotated[int | None, typer.Option(metavar="N", help=setting.help)]
+            return Annotated[int | None, typer.Option(metavar="N", description=setting.help)]
         case Unit.MILLISECONDS:
-            return Annotated[int | None, duration_option(help=setting.help)]
+            return Annotated[int | None, duration_option(description=setting.help)]
         case Unit.SHARE:
-            return Annotated[float | None, typer.Option(help=setting.help)]
+            return Annotated[float | None, typer.Option(description=setting.help)]
         case Unit.SWITCH:
             off = setting.flag.replace("--", "--no-")
-            return Annotated[bool | None, typer.Option(f"{setting.flag}/{off}", help=setting.help)]
+            return Annotated[bool | None, typer.Option(f"{setting.flag}/{off}", description=setting.help)]
         case _:
             assert_never(setting.unit)

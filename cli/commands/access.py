@@ -21,7 +21,7 @@ from garbagetruck.cluster.access import grants
 WARNINGS_MAX = 100
 
 app = typer.Typer(
-    name="access", help="Make tokens, check a grants file, and show your own grant.", no_args_is_help=True
+    name="access", description="Make tokens, check a grants file, and show your own grant.", no_args_is_help=True
 )
 
 
@@ -34,9 +34,12 @@ app = typer.Typer(
 def create_token(
     invocation: Invocation,
     save: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, and print only its hash.")
+        Path | None,
+        typer.Option(metavar="FILE", description="Write the token to this new file, and print only its hash."),
     ] = None,
-    expires: Annotated[str, typer.Option(metavar="DATE", help="Add this expiry to the line for the grants file.")] = "",
+    expires: Annotated[
+        str, typer.Option(metavar="DATE", description="Add this expiry to the line for the grants file.")
+    ] = "",
 ) -> None:
     """Make a token. Prints it, and then the line to put into the grants file."""
     try:
@@ -66,9 +69,9 @@ def create_token(
 )
 def check_grants(
     invocation: Invocation,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A grants file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", description="A grants file.")],
     offline: Annotated[
-        bool, typer.Option("--offline", help="Only check the file, without contacting a cluster.")
+        bool, typer.Option("--offline", description="Only check the file, without contacting a cluster.")
     ] = False,
 ) -> None:
     """Check a grants file, and show how it would affect existing leases.

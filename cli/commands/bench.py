@@ -46,51 +46,54 @@ def bench(
     *,
     scenario: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help=f"One of {', '.join(SCENARIOS)}; may be repeated. Default: the first ten."),
+        typer.Option(
+            metavar="NAME", description=f"One of {', '.join(SCENARIOS)}; may be repeated. Default: the first ten."
+        ),
     ] = None,
     target: Annotated[
         str,
         typer.Option(
-            help="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd` runs the"
-            " etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the scenarios"
-            " lifecycle, block and upload. `closed` runs GarbageTruck with TLS and enforced grants. To compare with"
-            " another version, give the path of its Python interpreter, or of a checkout with a .venv."
+            description="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd`"
+            " runs the etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the"
+            " scenarios lifecycle, block and upload. `closed` runs GarbageTruck with TLS and enforced grants. To"
+            " compare with another version, give the path of its Python interpreter, or of a checkout with a .venv."
         ),
     ] = "self",
     rounds: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=ROUNDS_MAX,
-            help="How often to run each scenario; the results show medians and spread. Default: 1, or 3 in a"
+            ge=1,
+            le=ROUNDS_MAX,
+            description="How often to run each scenario; the results show medians and spread. Default: 1, or 3 in a"
             " comparison.",
         ),
     ] = None,
     growth: Annotated[
-        bool, typer.Option("--growth", help=f"Run the `growth` scenario, and save its chart as {CHART}.")
+        bool, typer.Option("--growth", description=f"Run the `growth` scenario, and save its chart as {CHART}.")
     ] = False,
     operations: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=OPERATIONS_MAX,
-            help="Run this many operations for each row, instead of running for a fixed time.",
+            ge=1,
+            le=OPERATIONS_MAX,
+            description="Run this many operations for each row, instead of running for a fixed time.",
         ),
     ] = None,
     duration: Annotated[
         int | None,
         positive_duration_option(
-            "--duration", help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s."
+            "--duration", description=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s."
         ),
     ] = None,
     endpoints: Annotated[
         str | None,
         typer.Option(
-            metavar="HOST:PORT,...", help="Measure this cluster instead of a temporary one. List every node's address."
+            metavar="HOST:PORT,...",
+            description="Measure this cluster instead of a temporary one. List every node's address.",
         ),
     ] = None,
     output: Annotated[
-        Shape, typer.Option("--output", "-o", help="Output format. Tables are printed as Markdown.")
+        Shape, typer.Option("--output", "-o", description="Output format. Tables are printed as Markdown.")
     ] = Shape.TABLE,
 ) -> None:
     """Benchmark a cluster. By default, each scenario runs on a new, temporary cluster of three nodes.

@@ -41,11 +41,11 @@ UNDECIDED = Exit.UNREACHABLE
 """The exit code of an inconclusive run, for example one in which no injected fault had an effect."""
 
 
-Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
+Output = Annotated[Shape, typer.Option("--output", "-o", description="Output format.")]
 
 app = typer.Typer(
     name="chaos",
-    help="Inject faults into test clusters, and check the invariants.",
+    description="Inject faults into test clusters, and check the invariants.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -74,12 +74,14 @@ class SimulatedWorld(StrEnum):
     ),
 )
 def simulate(
-    seeds: Annotated[int, typer.Option(min=1, help="How many seeds to run.")] = 20,
-    start: Annotated[int, typer.Option(min=0, help="The first seed.")] = 1,
-    jobs: Annotated[int, typer.Option(min=1, help="How many processes run the seeds.")] = 1,
+    seeds: Annotated[int, typer.Option(ge=1, description="How many seeds to run.")] = 20,
+    start: Annotated[int, typer.Option(ge=0, description="The first seed.")] = 1,
+    jobs: Annotated[int, typer.Option(ge=1, description="How many processes run the seeds.")] = 1,
     world: Annotated[
         SimulatedWorld,
-        typer.Option(help="`cluster` or `programs`: whole clusters with Python clients. `raft`: only the Raft log."),
+        typer.Option(
+            description="`cluster` or `programs`: whole clusters with Python clients. `raft`: only the Raft log."
+        ),
     ] = SimulatedWorld.CLUSTER,
     output: Output = Shape.TABLE,
 ) -> None:
@@ -156,10 +158,10 @@ def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
 )
 def check_mutants(
     name: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Names from `--list`. Default: all.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", description="Names from `--list`. Default: all.")
     ] = None,
-    list_: Annotated[bool, typer.Option("--list", help="List the mutants without running them.")] = False,
-    jobs: Annotated[int, typer.Option(min=1, help="How many processes run at once.")] = 1,
+    list_: Annotated[bool, typer.Option("--list", description="List the mutants without running them.")] = False,
+    jobs: Annotated[int, typer.Option(ge=1, description="How many processes run at once.")] = 1,
     output: Output = Shape.TABLE,
 ) -> None:
     """Check that the simulators notice disabled safeguards.
@@ -291,14 +293,18 @@ Flags = Mapping[str, str | int | None]
 Clients = Annotated[
     int | None,
     typer.Option(
-        min=1, max=200, help=f"How many clients run the workload, plus one that only takes leases. Default: {CLIENTS}."
+        ge=1,
+        le=200,
+        description=f"How many clients run the workload, plus one that only takes leases. Default: {CLIENTS}.",
     ),
 ]
-Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
+Nodes = Annotated[int | None, typer.Option(ge=3, le=9, description="How many nodes. Default: the scenario's, 3 or 5.")]
 Size = Annotated[
     int | None,
     typer.Option(
-        min=1, max=SIZE_MAX, help="The scenario's size, as `chaos list` describes it. Default: set by the scenario."
+        ge=1,
+        le=SIZE_MAX,
+        description="The scenario's size, as `chaos list` describes it. Default: set by the scenario.",
     ),
 ]
 
@@ -331,21 +337,25 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
     ),
 )
 def run(  # noqa: PLR0917  # typer reads flags from parameters
-    scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO", help="Names from `chaos list`.")],
+    scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO", description="Names from `chaos list`.")],
     duration: Annotated[
-        str | None, typer.Option(help="How long a timed scenario runs. Default: the scenario's.")
+        str | None, typer.Option(description="How long a timed scenario runs. Default: the scenario's.")
     ] = None,
-    outage: Annotated[str | None, typer.Option(help="How long one fault lasts. Default: the scenario's.")] = None,
+    outage: Annotated[
+        str | None, typer.Option(description="How long one fault lasts. Default: the scenario's.")
+    ] = None,
     times: Annotated[
-        int | None, typer.Option(min=1, help="How often a scenario repeats its fault. Default: the scenario's.")
+        int | None, typer.Option(ge=1, description="How often a scenario repeats its fault. Default: the scenario's.")
     ] = None,
     clients: Clients = None,
     nodes: Nodes = None,
     size: Size = None,
-    seed: Annotated[int | None, typer.Option(help="Seed of all random choices. Default: a new one.")] = None,
+    seed: Annotated[int | None, typer.Option(description="Seed of all random choices. Default: a new one.")] = None,
     keep: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Keep histories and reports here, and node data if a run did not pass."),
+        typer.Option(
+            metavar="DIR", description="Keep histories and reports here, and node data if a run did not pass."
+        ),
     ] = None,
     output: Output = Shape.TABLE,
 ) -> None:

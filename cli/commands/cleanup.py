@@ -107,13 +107,13 @@ FILTERS = ("handler", "prefix", "error_contains", "older_than")
 class Filtered(Invocation):
     """An `Invocation` with the flags that filter cleanups. If none of them is given, every cleanup matches."""
 
-    handler: Annotated[str, filter_option(help="Only cleanups by this handler.")] = ""
-    prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = ""
+    handler: Annotated[str, filter_option(description="Only cleanups by this handler.")] = ""
+    prefix: Annotated[str, filter_option(description="Only resources whose names have this prefix.")] = ""
     error_contains: Annotated[
-        str, filter_option(metavar="TEXT", help="Only if the last error contains this text, ignoring case.")
+        str, filter_option(metavar="TEXT", description="Only if the last error contains this text, ignoring case.")
     ] = ""
     older_than: Annotated[
-        int, duration_option("--older-than", help="Only if the last lease ended at least this long ago.")
+        int, duration_option("--older-than", description="Only if the last lease ended at least this long ago.")
     ] = "0s"  # type: ignore[assignment]  # typer parses defaults, too
 
     def list_cleanups(
@@ -160,7 +160,7 @@ def _describe_questions(rows: Iterable[Fields]) -> list[str]:
 
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
-app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
+app = typer.Typer(name="cleanup", description="Show, pause, retry and discard cleanups.", no_args_is_help=True)
 app.add_typer(history.app)
 
 WITHIN_DEFAULT = "1h"
@@ -208,9 +208,9 @@ RECORD_COLUMNS = (
     Column("TARGET"),
     Column("ATTEMPTS", wide=True),
 )
-Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
-Reason = Annotated[str, typer.Option(help="The reason, which is recorded.")]
-EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Apply to the whole cluster.")]
+Name = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource.")]
+Reason = Annotated[str, typer.Option(description="The reason, which is recorded.")]
+EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", description="Apply to the whole cluster.")]
 
 
 @command(
@@ -232,17 +232,19 @@ def list_(
     ] = None,
     *,
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
-    resource: Annotated[str, filter_option(help="Only cleanups of this resource.")] = "",
+    resource: Annotated[str, filter_option(description="Only cleanups of this resource.")] = "",
     target: Annotated[
-        str, filter_option(help="Only if the target contains this text, or if the text is a path inside the target.")
+        str,
+        filter_option(description="Only if the target contains this text, or if the text is a path inside the target."),
     ] = "",
     since: Annotated[
         Moment | None,
         time_option(
-            "--since", help="Only cleanups done since this time: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."
+            "--since",
+            description="Only cleanups done since this time: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z.",
         ),
     ] = None,
-    until: Annotated[Moment | None, time_option("--until", help="Only cleanups done up to this time.")] = None,
+    until: Annotated[Moment | None, time_option("--until", description="Only cleanups done up to this time.")] = None,
 ) -> None:
     """List pending cleanups, or the finished ones.
 
@@ -348,7 +350,7 @@ def get(invocation: Invocation, resource: Name) -> None:
 )
 def preview(
     invocation: Invocation,
-    within: Annotated[int, duration_option("--within", help="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
+    within: Annotated[int, duration_option("--within", description="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
 ) -> None:
     """Show the coming cleanups, and what holds them back.
 
@@ -431,11 +433,15 @@ def resume(
     all_namespaces: EveryNamespace = False,
     release_brake: Annotated[
         bool,
-        typer.Option("--release-brake", help="Also release the namespace's brake, or with -A the cluster-wide one."),
+        typer.Option(
+            "--release-brake", description="Also release the namespace's brake, or with -A the cluster-wide one."
+        ),
     ] = False,
     end_wait: Annotated[
         bool,
-        typer.Option("--end-wait", help="Allow the cleanups that a restore has held back. This does not end a pause."),
+        typer.Option(
+            "--end-wait", description="Allow the cleanups that a restore has held back. This does not end a pause."
+        ),
     ] = False,
     reason: Reason = "",
 ) -> None:
@@ -532,7 +538,7 @@ def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) ->
 )
 def close_breaker(
     invocation: Invocation,
-    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of the handler.")],
+    handler: Annotated[str, typer.Argument(metavar="HANDLER", description="Name of the handler.")],
     reason: Reason = "",
 ) -> None:
     """Let a handler's cleanups run again after failures.
@@ -555,14 +561,16 @@ def configure_fleet_brake(
     invocation: Invocation,
     enabled: Annotated[
         bool | None,
-        typer.Option("--enabled/--disabled", help="Pause cleanups when many holders in the cluster go silent."),
+        typer.Option("--enabled/--disabled", description="Pause cleanups when many holders in the cluster go silent."),
     ] = None,
     holders_min: Annotated[
-        int | None, typer.Option(metavar="N", help="At least this many holders must be silent.")
+        int | None, typer.Option(metavar="N", description="At least this many holders must be silent.")
     ] = None,
     share: Annotated[
         float | None,
-        typer.Option("--share", metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
+        typer.Option(
+            "--share", metavar="SHARE", description="More than this share of all holders must be silent, as in 0.5."
+        ),
     ] = None,
 ) -> None:
     """Change the settings of the cluster-wide brake.
@@ -619,14 +627,16 @@ OUTCOME_WAIT_S = 2.0
 OUTCOME_POLL_S = 0.1
 OLD_STAYS = "Any data at the old target stays, and will never be cleaned."
 
-MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="A resource. Omit it to select several by flags.")]
-Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
+MaybeName = Annotated[
+    str, typer.Argument(metavar="[RESOURCE]", description="A resource. Omit it to select several by flags.")
+]
+Actor = Annotated[str, typer.Option(description="The name to record with the reason. Default: user@host.")]
 Retarget = Annotated[
     bool,
     typer.Option(
         "--retarget",
-        help="If a root has moved, delete at its new location. Without RESOURCE or filters, this selects all dead"
-        " letters whose root has moved.",
+        description="If a root has moved, delete at its new location. Without RESOURCE or filters, this selects all"
+        " dead letters whose root has moved.",
     ),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
@@ -636,19 +646,19 @@ BULK = (*FILTERS, "all", "limit", "dry_run")
 class Bulk(Filtered):
     """An `Invocation` with the flags of commands that act on many cleanups."""
 
-    all: Annotated[bool, typer.Option("--all", help="Act on every match; without filters, on the whole namespace.")] = (
-        False
-    )
+    all: Annotated[
+        bool, typer.Option("--all", description="Act on every match; without filters, on the whole namespace.")
+    ] = False
     limit: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            min=1,
-            max=CHOSEN_MAX,
-            help=f"Act on at most N matches. Default: {CHOSEN_DEFAULT}, or {CHOSEN_MAX} with --all.",
+            ge=1,
+            le=CHOSEN_MAX,
+            description=f"Act on at most N matches. Default: {CHOSEN_DEFAULT}, or {CHOSEN_MAX} with --all.",
         ),
     ] = None
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the matches, and change nothing.")] = False
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="List the matches, and change nothing.")] = False
 
 
 REPORT_COLUMNS = (Column("CHOSEN"), Column("SETTLED"), Column("CHANGED SINCE", "changed"), Column("REFUSED"))
@@ -958,7 +968,9 @@ def discard(
     *,
     reason: Reason = "",
     actor: Actor = "",
-    host: Annotated[str, filter_option(metavar="ID", help="Forget all resources on this permanently lost host.")] = "",
+    host: Annotated[
+        str, filter_option(metavar="ID", description="Forget all resources on this permanently lost host.")
+    ] = "",
 ) -> None:
     """Give up failed cleanups, or those of a host that is gone.
 
@@ -1006,9 +1018,11 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     resource: Name,
     reason: Reason,
-    done: Annotated[bool, typer.Option("--done", help="The target was removed by hand.")] = False,
-    abandoned: Annotated[bool, typer.Option("--abandoned", help="The target stays, and is never cleaned.")] = False,
-    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
+    done: Annotated[bool, typer.Option("--done", description="The target was removed by hand.")] = False,
+    abandoned: Annotated[
+        bool, typer.Option("--abandoned", description="The target stays, and is never cleaned.")
+    ] = False,
+    generation: Annotated[int, typer.Option(ge=0, description="Only if the resource has this generation. 0: any.")] = 0,
     actor: Actor = "",
 ) -> None:
     """Declare a stuck cleanup done or abandoned.

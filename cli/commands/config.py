@@ -20,9 +20,9 @@ from garbagetruck.cli.output.render import fail, print_data, print_note
 if TYPE_CHECKING:
     from garbagetruck.cluster.config.loading import LoadedSettings
 
-app = typer.Typer(name="config", help="Check and show a node's configuration.", no_args_is_help=True)
+app = typer.Typer(name="config", description="Check and show a node's configuration.", no_args_is_help=True)
 ConfigFile = Annotated[
-    Path, typer.Option("--config", metavar="FILE", help="TOML file; see `garbagetruck docs configuration`.")
+    Path, typer.Option("--config", metavar="FILE", description="TOML file; see `garbagetruck docs configuration`.")
 ]
 
 CHECK_S_MAX = 60.0
@@ -108,7 +108,7 @@ def _exit_on_check_timeout() -> None:
 def show_config(
     context: typer.Context,
     config: ConfigFile,
-    origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,
+    origin: Annotated[bool, typer.Option("--origin", description="Show where each value came from.")] = False,
 ) -> None:
     """Show every setting that a node would use. Takes the flags of `serve`."""
     for key, value, source in load_settings_or_exit(config, context.args).format_values():
@@ -170,9 +170,11 @@ _HOST = re.compile(r"(\*\.)?[A-Za-z0-9][A-Za-z0-9.-]{0,200}|[0-9A-Fa-f]*(:[0-9A-
 _AUTHORITIES = ("ca", "api-ca")
 
 tls_app = typer.Typer(
-    name="tls", help="Make and renew certificates of nodes, the API and clients.", no_args_is_help=True
+    name="tls", description="Make and renew certificates of nodes, the API and clients.", no_args_is_help=True
 )
-Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How many days the certificates are valid.")]
+Days = Annotated[
+    int, typer.Option("--days", ge=1, le=DAYS_MAX, description="How many days the certificates are valid.")
+]
 
 
 @tls_app.command(
@@ -185,23 +187,28 @@ Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How many
 )
 def init_certificates(
     cluster_id: Annotated[
-        str, typer.Argument(metavar="CLUSTER_ID", help="The cluster's id (`cluster.id` in the configuration).")
+        str, typer.Argument(metavar="CLUSTER_ID", description="The cluster's id (`cluster.id` in the configuration).")
     ],
     folder: Annotated[
-        Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="The folder to write to.")
+        Path,
+        typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", description="The folder to write to."),
     ] = Path("tls"),
     node: Annotated[
         list[str] | None,
         typer.Option(
             metavar="ID",
-            help="A node's id; may be repeated. Default: n1, n2 and n3, unless you give --api or --client.",
+            description="A node's id; may be repeated. Default: n1, n2 and n3, unless you give --api or --client.",
         ),
     ] = None,
     api: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST[,HOST...]", help="A node's host names, as clients use them; may be repeated."),
+        typer.Option(
+            metavar="HOST[,HOST...]", description="A node's host names, as clients use them; may be repeated."
+        ),
     ] = None,
-    client: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A client's name; may be repeated.")] = None,
+    client: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", description="A client's name; may be repeated.")
+    ] = None,
     days: Days = 365,
 ) -> None:
     """Make TLS certificates for nodes, the API and clients.
@@ -278,14 +285,14 @@ def renew_certificates(
         list[str] | None,
         typer.Argument(
             metavar="[NAME]...",
-            help="The certificates to renew, by their file names in DIR; .pem may be omitted. Default: all except the"
-            " CAs.",
+            description="The certificates to renew, by their file names in DIR; .pem may be omitted. Default: all"
+            " except the CAs.",
         ),
     ] = None,
     folder: Annotated[
         Path,
         typer.Option(
-            "--dir", envvar="GARBAGETRUCK_TLS_RENEW_DIR", metavar="DIR", help="The folder that `tls init` wrote."
+            "--dir", envvar="GARBAGETRUCK_TLS_RENEW_DIR", metavar="DIR", description="The folder that `tls init` wrote."
         ),
     ] = Path("tls"),
     days: Days = 365,

@@ -32,8 +32,8 @@ README_PAGES = {
     epilog=format_examples("garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"),
 )
 def docs(
-    page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",
-    path: Annotated[bool, typer.Option("--path", help="Print the page's path instead of its content.")] = False,
+    page: Annotated[str, typer.Argument(metavar="PAGE", description="A page, or a file of deploy/ or examples/.")] = "",
+    path: Annotated[bool, typer.Option("--path", description="Print the page's path instead of its content.")] = False,
 ) -> None:
     """Print a page of the manual, or list the pages."""
     name = page.partition("#")[0]

@@ -41,7 +41,7 @@ class Patient(Invocation):
     timeout: Annotated[
         int,
         positive_duration_option(
-            envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long to wait for the erasures, and for each call."
+            envvar=f"{ENV_PREFIX}_TIMEOUT", description="How long to wait for the erasures, and for each call."
         ),
     ] = f"{TIMEOUT_S_DEFAULT:g}s"  # type: ignore[assignment]  # typer parses defaults, too
 
@@ -61,15 +61,17 @@ class Patient(Invocation):
 def erase(
     invocation: Patient,
     things: Annotated[
-        list[str] | None, typer.Argument(metavar="[THING]...", help="A path, a URL, or the name of a resource.")
+        list[str] | None, typer.Argument(metavar="[THING]...", description="A path, a URL, or the name of a resource.")
     ] = None,
     *,
     reason: Annotated[
-        str, typer.Option(help="Why, for the history. Required, except to cancel or for a dry run.")
+        str, typer.Option(description="Why, for the history. Required, except to cancel or for a dry run.")
     ] = "",
-    prefix: Annotated[str, filter_option(help="Also every tracked resource whose name starts with this.")] = "",
-    cancel: Annotated[bool, typer.Option("--cancel", help="Take back erasures that are still waiting.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would happen, and change nothing.")] = False,
+    prefix: Annotated[str, filter_option(description="Also every tracked resource whose name starts with this.")] = "",
+    cancel: Annotated[bool, typer.Option("--cancel", description="Take back erasures that are still waiting.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", description="Say what would happen, and change nothing.")
+    ] = False,
 ) -> None:
     """Delete files, objects or resources for good.
 

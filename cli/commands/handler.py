@@ -19,7 +19,7 @@ from garbagetruck.cluster.access.grants import ALL, READ
 
 app = typer.Typer(
     name="handler",
-    help="Show handlers, and confirm that their data has moved.",
+    description="Show handlers, and confirm that their data has moved.",
     no_args_is_help=True,
 )
 
@@ -95,7 +95,7 @@ def list_(invocation: Invocation) -> None:
 @command(app, "accept", MUTATION, CONFIRMATION, examples=["garbagetruck handler accept file --yes"])
 def accept_moved_stores(
     invocation: Invocation,
-    handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", help="Names of the handlers.")],
+    handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", description="Names of the handlers.")],
 ) -> None:
     """Confirm that a handler's folders, buckets or database have moved, or that its statements have changed.
 
@@ -139,7 +139,8 @@ async def _print_changes(truck: Truck, names: Sequence[str]) -> list[str]:
 
 @command(app, "approve", MUTATION, CONFIRMATION, examples=["garbagetruck handler approve app"])
 def approve(
-    invocation: Invocation, handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of an sql handler.")]
+    invocation: Invocation,
+    handler: Annotated[str, typer.Argument(metavar="HANDLER", description="Name of an sql handler.")],
 ) -> None:
     """Confirm that many rows were deleted on purpose, so that their files may go.
 
@@ -169,11 +170,13 @@ async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
     ),
 )
 def print_sql(
-    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of an sql handler that has references.")],
-    config: Annotated[
-        Path, typer.Option("--config", metavar="FILE", help="A node's configuration, or a file of handlers.")
+    handler: Annotated[
+        str, typer.Argument(metavar="HANDLER", description="Name of an sql handler that has references.")
     ],
-    remove: Annotated[bool, typer.Option("--remove", help="Print the SQL that undoes the migration.")] = False,
+    config: Annotated[
+        Path, typer.Option("--config", metavar="FILE", description="A node's configuration, or a file of handlers.")
+    ],
+    remove: Annotated[bool, typer.Option("--remove", description="Print the SQL that undoes the migration.")] = False,
 ) -> None:
     """Print the SQL that lets a database's rows hold files.
 

@@ -76,19 +76,23 @@ COLUMNS = (
 )
 def search_history(
     invocation: Invocation,
-    resource: Annotated[str | None, typer.Argument(metavar="[RESOURCE]", help="Only this resource.")] = None,
+    resource: Annotated[str | None, typer.Argument(metavar="[RESOURCE]", description="Only this resource.")] = None,
     *,
-    prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = "",
+    prefix: Annotated[str, filter_option(description="Only resources whose names have this prefix.")] = "",
     target: Annotated[
-        str, filter_option(help="Only if the target contains this text, or if the text is a path inside the target.")
+        str,
+        filter_option(description="Only if the target contains this text, or if the text is a path inside the target."),
     ] = "",
     since: Annotated[
         Moment | None,
         time_option(
-            "--since", help="Only cleanups that ended since this time: 30d, 02:00, 'yesterday 23:00', 2026-12-23."
+            "--since",
+            description="Only cleanups that ended since this time: 30d, 02:00, 'yesterday 23:00', 2026-12-23.",
         ),
     ] = None,
-    until: Annotated[Moment | None, time_option("--until", help="Only cleanups that ended up to this time.")] = None,
+    until: Annotated[
+        Moment | None, time_option("--until", description="Only cleanups that ended up to this time.")
+    ] = None,
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
     cause: Annotated[list[str] | None, choice_option("cause", CAUSES)] = None,
 ) -> None:

@@ -29,20 +29,23 @@ app = typer.Typer()
 
 KUBERNETES_ROOT = "/srv/uploads"
 KubernetesOption = Annotated[
-    str | None, typer.Option(metavar="NAMESPACE/RELEASE", help="Write the files of a Helm release instead.")
+    str | None, typer.Option(metavar="NAMESPACE/RELEASE", description="Write the files of a Helm release instead.")
 ]
 ImageOption = Annotated[
-    str | None, typer.Option(metavar="NAME[:TAG]", help="For Kubernetes: the GarbageTruck image in your registry.")
+    str | None,
+    typer.Option(metavar="NAME[:TAG]", description="For Kubernetes: the GarbageTruck image in your registry."),
 ]
 ClaimOption = Annotated[
     str | None,
     typer.Option(
-        metavar="NAME", help=f"For Kubernetes: a ReadWriteMany claim, to mount at --root or {KUBERNETES_ROOT}."
+        metavar="NAME", description=f"For Kubernetes: a ReadWriteMany claim, to mount at --root or {KUBERNETES_ROOT}."
     ),
 ]
 UserOption = Annotated[
     str | None,
-    typer.Option(metavar="UID[:GID]", help=f"For Kubernetes: your applications' user. Default: {options.IMAGE_USER}."),
+    typer.Option(
+        metavar="UID[:GID]", description=f"For Kubernetes: your applications' user. Default: {options.IMAGE_USER}."
+    ),
 ]
 
 
@@ -67,19 +70,19 @@ class ReleaseOptions:
 )
 def init(
     path: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="The folder to write to. It will hold the cluster's keys.")
+        Path, typer.Argument(metavar="FOLDER", description="The folder to write to. It will hold the cluster's keys.")
     ],
     node: Annotated[
-        list[str] | None, typer.Option(metavar="HOST", help="A machine's host name or address. May be repeated.")
+        list[str] | None, typer.Option(metavar="HOST", description="A machine's host name or address. May be repeated.")
     ] = None,
     root: Annotated[
-        list[str] | None, typer.Option(metavar="DIR", help="A folder to clean, with a trash. May be repeated.")
+        list[str] | None, typer.Option(metavar="DIR", description="A folder to clean, with a trash. May be repeated.")
     ] = None,
     scratch: Annotated[
-        str | None, typer.Option(metavar="DIR", help="A folder for scratch data, without a trash.")
+        str | None, typer.Option(metavar="DIR", description="A folder for scratch data, without a trash.")
     ] = None,
     postgres: Annotated[
-        str | None, typer.Option(metavar="DSN", help="A database for the backup and the history.")
+        str | None, typer.Option(metavar="DSN", description="A database for the backup and the history.")
     ] = None,
     *,
     kubernetes: KubernetesOption = None,

@@ -47,7 +47,7 @@ from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFo
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
 from garbagetruck.client.world import build_program_labels
 
-app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
+app = typer.Typer(name="lease", description="Acquire, renew, release and show leases.", no_args_is_help=True)
 
 CONCURRENT_READS_MAX = 32
 CONCURRENT_CLOSES_MAX = 32
@@ -79,20 +79,20 @@ def _read_cleanup_env_var_as_one_value(context: typer.Context, value: list[str] 
     return value
 
 
-Resource = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
-Ttl = Annotated[int, duration_option(help="How long the lease lives without a renewal, as in 30s.")]
+Resource = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource.")]
+Ttl = Annotated[int, duration_option(description="How long the lease lives without a renewal, as in 30s.")]
 CleanupText = Annotated[
     list[str] | None,
     typer.Option(
         metavar="CLEANUP",
         callback=_read_cleanup_env_var_as_one_value,
-        help="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the colon, "
-        "as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
+        description="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the"
+        " colon, as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
     ),
 ]
-Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
+Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", description="A label; may be repeated.")]
 Grace = Annotated[
-    int | None, duration_option(help="Time from the last lease to the cleanup. Default: the namespace's.")
+    int | None, duration_option(description="Time from the last lease to the cleanup. Default: the namespace's.")
 ]
 ACQUIRE_FLAGS = ("holder", "cleanup", "label", "grace", "existing", "unkeep", "root", "unkeep_all")
 
@@ -102,23 +102,26 @@ class Acquiring(Invocation):
     """An `Invocation` with the flags that `lease acquire` and `lease exec` share."""
 
     holder: Annotated[
-        str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")
+        str, typer.Option(description="The holder's name. Default: user@host, or a name that your grant allows.")
     ] = ""
     cleanup: CleanupText = None
     label: Labels = None
     grace: Grace = None
     existing: Annotated[
-        bool, typer.Option("--existing", help="Lease only a name that is already tracked or kept; else exit with 4.")
+        bool,
+        typer.Option("--existing", description="Lease only a name that is already tracked or kept; else exit with 4."),
     ] = False
     unkeep: Annotated[
         bool,
         typer.Option(
-            "--unkeep", help="Undo an earlier keep, so that the target of --cleanup is deleted, with all its content."
+            "--unkeep",
+            description="Undo an earlier keep, so that the target of --cleanup is deleted, with all its content.",
         ),
     ] = False
     root: Root = ""
     unkeep_all: Annotated[
-        bool, typer.Option("--unkeep-all", help="Like --unkeep, but also undo keeps made under other resource names.")
+        bool,
+        typer.Option("--unkeep-all", description="Like --unkeep, but also undo keeps made under other resource names."),
     ] = False
 
     def build_acquire_options(self, ttl_ms: int) -> Mapping[str, Any]:
@@ -158,7 +161,9 @@ def acquire(
     invocation: Acquiring,
     resource: Resource,
     ttl: Ttl,
-    more: Annotated[list[str] | None, typer.Argument(metavar="MORE", help="With --existing: more resources.")] = None,
+    more: Annotated[
+        list[str] | None, typer.Argument(metavar="MORE", description="With --existing: more resources.")
+    ] = None,
 ) -> None:
     """Lease a resource, so that it is not cleaned.
 
@@ -240,9 +245,11 @@ async def _acquire_lease_and_print_warnings(
 )
 def renew(
     invocation: Invocation,
-    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to renew.")] = None,
-    holder: Annotated[str, filter_option(help="Renew all leases of this holder instead.")] = "",
-    ttl: Annotated[int | None, positive_duration_option(help="A new TTL. Default: each lease keeps its own.")] = None,
+    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", description="Leases to renew.")] = None,
+    holder: Annotated[str, filter_option(description="Renew all leases of this holder instead.")] = "",
+    ttl: Annotated[
+        int | None, positive_duration_option(description="A new TTL. Default: each lease keeps its own.")
+    ] = None,
 ) -> None:
     """Renew leases for another TTL.
 
@@ -287,21 +294,22 @@ def renew(
 )
 def release(
     invocation: Invocation,
-    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to release.")] = None,
-    holder: Annotated[str, typer.Option(help="Release all leases of this holder instead.")] = "",
+    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", description="Leases to release.")] = None,
+    holder: Annotated[str, typer.Option(description="Release all leases of this holder instead.")] = "",
     keep_resource: Annotated[
-        bool, typer.Option("--keep-resource", help="Keep the resource: it is never cleaned.")
+        bool, typer.Option("--keep-resource", description="Keep the resource: it is never cleaned.")
     ] = False,
     on_behalf: Annotated[
         bool | None,
         typer.Option(
             "--on-behalf/--own",
-            help="--on-behalf delays the cleanup by the rest of the TTL, because the holder may still be at work. "
-            "It is the default with --holder or --reason, and for leases of a session.",
+            description="--on-behalf delays the cleanup by the rest of the TTL, because the holder may still be at"
+            " work. It is the default with --holder or --reason, and for leases of a session.",
         ),
     ] = None,
     reason: Annotated[
-        str, typer.Option(help="Why you end another holder's leases. Required with --holder if access is enforced.")
+        str,
+        typer.Option(description="Why you end another holder's leases. Required with --holder if access is enforced."),
     ] = "",
 ) -> None:
     """Release leases, or keep their resources for good.
@@ -390,7 +398,9 @@ async def _find_session_leases(truck: Truck, ids: Sequence[str]) -> set[str]:
 
 
 @command(app, "get", examples=["garbagetruck lease get ID -o json"])
-def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
+def get(
+    invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", description="The lease.")]
+) -> None:
     """Show one lease, also for some time after its end."""
     lease = run_with_client(invocation, lambda truck: truck.get_lease(lease_id))
     print_record(invocation.output, shapes.lease_to_json(lease), (*COLUMNS, KIND), "id")
@@ -406,9 +416,9 @@ def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar=
 )
 def list_(
     invocation: Invocation,
-    resource: Annotated[str, filter_option(help="Only leases on this resource.")] = "",
-    holder: Annotated[str, filter_option(help="Only leases of this holder.")] = "",
-    session: Annotated[str, filter_option(metavar="ID", help="Only leases of this session.")] = "",
+    resource: Annotated[str, filter_option(description="Only leases on this resource.")] = "",
+    holder: Annotated[str, filter_option(description="Only leases of this holder.")] = "",
+    session: Annotated[str, filter_option(metavar="ID", description="Only leases of this session.")] = "",
 ) -> None:
     """List active leases."""
 
@@ -459,25 +469,29 @@ def _print_lease_results(
 def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Acquiring,
     context: typer.Context,
-    resource: Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a ticket.")],
-    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
+    resource: Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource, or a ticket.")],
+    argv: Annotated[
+        list[str], typer.Argument(metavar="COMMAND", description="The program and its arguments, after --.")
+    ],
     ttl: Annotated[
         int | None,
         duration_option(
-            help="How long the lease lives without a renewal. Required, except for a ticket (default: 10s)."
+            description="How long the lease lives without a renewal. Required, except for a ticket (default: 10s)."
         ),
     ] = None,
     keep_resource: Annotated[
-        bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
+        bool,
+        typer.Option("--keep-resource", description="When COMMAND succeeds, keep the resource: it is never cleaned."),
     ] = False,
     kill_after: Annotated[
-        int, duration_option(help="Time between SIGTERM and SIGKILL. --grace should be longer.")
+        int, duration_option(description="Time between SIGTERM and SIGKILL. --grace should be longer.")
     ] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
-        bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
+        bool,
+        typer.Option("--pass-credentials", description="Let COMMAND call the cluster with your token or certificate."),
     ] = False,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Keep COMMAND running during an outage of the cluster.")
+        bool, typer.Option("--resume", description="Keep COMMAND running during an outage of the cluster.")
     ] = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and then release it.
@@ -559,7 +573,7 @@ if getattr(sys, "frozen", False):
 
 # -- session -----------------------------------------------------------------------------------------------------------
 
-session_app = typer.Typer(name="session", help="Show and close sessions.", no_args_is_help=True)
+session_app = typer.Typer(name="session", description="Show and close sessions.", no_args_is_help=True)
 
 SESSION_COLUMNS = (
     Column("ID"),
@@ -571,7 +585,7 @@ SESSION_COLUMNS = (
     Column("END", "end_reason", wide=True),
     Column("NAMESPACE", wide=True),
 )
-SessionId = Annotated[str, typer.Argument(metavar="ID", help="The session.")]
+SessionId = Annotated[str, typer.Argument(metavar="ID", description="The session.")]
 
 
 @command(
@@ -582,7 +596,7 @@ SessionId = Annotated[str, typer.Argument(metavar="ID", help="The session.")]
     examples=["garbagetruck session list", "garbagetruck session list --holder resizer-7 -o json"],
 )
 def list_sessions(
-    invocation: Invocation, holder: Annotated[str, filter_option(help="Only sessions of this holder.")] = ""
+    invocation: Invocation, holder: Annotated[str, filter_option(description="Only sessions of this holder.")] = ""
 ) -> None:
     """List active sessions.
 
@@ -608,15 +622,18 @@ def get_session(invocation: Invocation, session_id: SessionId) -> None:
 )
 def close_session(
     invocation: Invocation,
-    session_id: Annotated[list[str], typer.Argument(metavar="ID...", help="The sessions.")],
+    session_id: Annotated[list[str], typer.Argument(metavar="ID...", description="The sessions.")],
     on_behalf: Annotated[
         bool,
         typer.Option(
-            "--on-behalf/--own", help="With --on-behalf, cleanups also wait for the rest of the session's TTL."
+            "--on-behalf/--own", description="With --on-behalf, cleanups also wait for the rest of the session's TTL."
         ),
     ] = True,
     if_silent: Annotated[
-        bool, typer.Option("--if-silent", help="Skip sessions whose holder is still connected, and respect file locks.")
+        bool,
+        typer.Option(
+            "--if-silent", description="Skip sessions whose holder is still connected, and respect file locks."
+        ),
     ] = False,
 ) -> None:
     """Close sessions, and release all their leases.

@@ -15,7 +15,7 @@ from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, fail, print_list, print_note, print_record, print_result
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
-app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
+app = typer.Typer(name="member", description="List, add and remove the cluster's members.", no_args_is_help=True)
 
 POLL_S = 0.3
 """The interval, in seconds, at which --wait polls the list of members."""
@@ -30,10 +30,15 @@ COLUMNS = (
     Column("LEVEL", "feature_level"),
     Column("DISK", "disk_id", wide=True),
 )
-Id = Annotated[str, typer.Argument(metavar="ID", help="The node's id.")]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is done, and show the progress.")]
+Id = Annotated[str, typer.Argument(metavar="ID", description="The node's id.")]
+Wait = Annotated[
+    bool, typer.Option("--wait/--no-wait", description="Wait until the change is done, and show the progress.")
+]
 WaitTimeout = Annotated[
-    int, duration_option("--wait-timeout", help="Stop waiting after this time, and exit with 7. The change continues.")
+    int,
+    duration_option(
+        "--wait-timeout", description="Stop waiting after this time, and exit with 7. The change continues."
+    ),
 ]
 
 
@@ -45,7 +50,7 @@ def list_(invocation: Invocation) -> None:
 
 
 def _declare_address_option(text: str) -> object:
-    return typer.Option(metavar="HOST:PORT", help=text)
+    return typer.Option(metavar="HOST:PORT", description=text)
 
 
 @command(
@@ -64,7 +69,8 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
     raft: Annotated[str, _declare_address_option("The node's Raft address.")],
     peer: Annotated[str, _declare_address_option("The node's address for calls that other nodes forward.")],
     disk_id: Annotated[
-        str, typer.Option(metavar="ID", help="Admit only the data folder with this id. Cancels a pending removal.")
+        str,
+        typer.Option(metavar="ID", description="Admit only the data folder with this id. Cancels a pending removal."),
     ] = "",
     wait: Wait = True,
     wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
@@ -177,7 +183,7 @@ async def _wait_for_membership_change(
 
 # -- leader ------------------------------------------------------------------------------------------------------------
 
-leader_app = typer.Typer(name="leader", help="Show the leader, or transfer leadership.", no_args_is_help=True)
+leader_app = typer.Typer(name="leader", description="Show the leader, or transfer leadership.", no_args_is_help=True)
 
 
 @command(leader_app, "get", examples=["garbagetruck leader", "garbagetruck leader get -o name"])
@@ -200,7 +206,7 @@ def get_leader(invocation: Invocation) -> None:
 def transfer_leadership(
     invocation: Invocation,
     to: Annotated[
-        str, typer.Option("--to", metavar="NODE", help="The new leader. Default: the most up-to-date node.")
+        str, typer.Option("--to", metavar="NODE", description="The new leader. Default: the most up-to-date node.")
     ] = "",
 ) -> None:
     """Hand leadership to another node.

@@ -18,7 +18,9 @@ from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_note, print_record, print_result
 from garbagetruck.client import Listing, Namespace, NotFound, Truck
 
-app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
+app = typer.Typer(
+    name="namespace", description="Create namespaces, and set their limits and retention.", no_args_is_help=True
+)
 
 
 def _build_usage_column(limit: str, used: str) -> Column:
@@ -27,7 +29,7 @@ def _build_usage_column(limit: str, used: str) -> Column:
 
 
 def _declare_count_option(text: str) -> object:
-    return typer.Option(metavar="N", help=text)
+    return typer.Option(metavar="N", description=text)
 
 
 def _format_brake_state(row: Fields) -> object:
@@ -67,9 +69,9 @@ COLUMNS = (
     *(_build_setting_column(each) for each in SETTINGS if each.has_column),
 )
 Revision = Annotated[
-    int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: any revision.")
+    int, typer.Option(metavar="N", ge=0, description="Only if the namespace is at this revision. 0: any revision.")
 ]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: the value of --namespace.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", description="The namespace. Default: the value of --namespace.")]
 
 
 @command(app, "list", PAGING, examples=["garbagetruck namespace list -o wide"])
@@ -174,7 +176,9 @@ async def _get_namespace_or_none(truck: Truck, name: str) -> Namespace | None:
 
 
 @command(app, "delete", MUTATION, CONFIRMATION, examples=["garbagetruck namespace delete tenant-7 --yes"])
-def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="NAME", help="The namespace.")]) -> None:
+def delete(
+    invocation: Invocation, name: Annotated[str, typer.Argument(metavar="NAME", description="The namespace.")]
+) -> None:
     """Remove a namespace that has no resource, session or keep."""
     if not name:
         raise typer.BadParameter("is empty; name the namespace", param_hint="NAME")
@@ -206,7 +210,7 @@ def show_or_set_cluster_limits(
     ] = None,
     keeps_mib_max: Annotated[
         int | None,
-        typer.Option(metavar="N", min=0, help="MiB of each node's memory for keeps. Default 64; at most 16,384."),
+        typer.Option(metavar="N", ge=0, description="MiB of each node's memory for keeps. Default 64; at most 16,384."),
     ] = None,
 ) -> None:
     """Show or change the limits of the whole cluster."""

@@ -78,7 +78,9 @@ from garbagetruck.client import (
 )
 from garbagetruck.client.errors import GarbageTruckError, PermissionDenied
 
-app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
+app = typer.Typer(
+    name="resource", description="Show, explain, hold, forget and import resources.", no_args_is_help=True
+)
 app.add_typer(resource_import.app)
 
 CONCURRENT_UNHOLDS_MAX = 32
@@ -117,9 +119,9 @@ COLUMNS = (
     Column("LABELS", wide=True),
     Column("LAST ERROR", wide=True),
 )
-Prefix = Annotated[str, filter_option(help="Only resources whose names have this prefix.")]
-Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
-NameOrPath = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a path or URL.")]
+Prefix = Annotated[str, filter_option(description="Only resources whose names have this prefix.")]
+Name = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource.")]
+NameOrPath = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource, or a path or URL.")]
 
 
 @command(
@@ -139,11 +141,12 @@ def list_(
     invocation: Invocation,
     state: Annotated[list[str] | None, choice_option("state", [*STATES, *EXTRA_STATES], "in this")] = None,
     prefix: Prefix = "",
-    hold: Annotated[str, filter_option(metavar="ID", help="Only resources that have this hold.")] = "",
+    hold: Annotated[str, filter_option(metavar="ID", description="Only resources that have this hold.")] = "",
     search: Annotated[
         str,
         filter_option(
-            metavar="TEXT", help="Only resources with this text in their name, a label or a holder, ignoring case."
+            metavar="TEXT",
+            description="Only resources with this text in their name, a label or a holder, ignoring case.",
         ),
     ] = "",
 ) -> None:
@@ -191,16 +194,16 @@ def get(invocation: Invocation, resource: Name) -> None:
 def hold(
     invocation: Invocation,
     resource: Name,
-    reason: Annotated[str, typer.Option(help="The reason, which is shown with the hold.")],
+    reason: Annotated[str, typer.Option(description="The reason, which is shown with the hold.")],
     hold_id: Annotated[
-        str, typer.Option(metavar="ID", help="An id for the hold. Default: the cluster makes one.")
+        str, typer.Option(metavar="ID", description="An id for the hold. Default: the cluster makes one.")
     ] = "",
     duration_ms: Annotated[
         int | None,
         positive_duration_option(
             "--for",
             envvar="GARBAGETRUCK_RESOURCE_HOLD_FOR",
-            help="End the hold after this time. The resource's grace still applies afterwards.",
+            description="End the hold after this time. The resource's grace still applies afterwards.",
         ),
     ] = None,
 ) -> None:
@@ -249,9 +252,11 @@ def hold(
 def unhold(
     invocation: Invocation,
     resource: Name = "",
-    hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold's id, as `resource get` shows it.")] = "",
+    hold_id: Annotated[
+        str, typer.Argument(metavar="HOLD_ID", description="The hold's id, as `resource get` shows it.")
+    ] = "",
     hold: Annotated[
-        str, filter_option(metavar="ID", help="Remove the hold with this id from every resource that has it.")
+        str, filter_option(metavar="ID", description="Remove the hold with this id from every resource that has it.")
     ] = "",
     prefix: Prefix = "",
 ) -> None:
@@ -410,10 +415,10 @@ def explain(invocation: Invocation, context: typer.Context, resource: NameOrPath
 def forget(
     invocation: Invocation,
     resource: Name,
-    reason: Annotated[str, typer.Option(help="The reason, which is recorded.")],
-    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
+    reason: Annotated[str, typer.Option(description="The reason, which is recorded.")],
+    generation: Annotated[int, typer.Option(ge=0, description="Only if the resource has this generation. 0: any.")] = 0,
     force: Annotated[
-        bool, typer.Option("--force", help="Forget the resource even if it is leased. Its leases end.")
+        bool, typer.Option("--force", description="Forget the resource even if it is leased. Its leases end.")
     ] = False,
 ) -> None:
     """Stop tracking a resource, without cleaning it.
@@ -433,7 +438,7 @@ def forget(
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
 def set_explain_retention(
     invocation: Invocation,
-    keep: Annotated[int, duration_option(help="How long to keep the records: one minute to ten years.")],
+    keep: Annotated[int, duration_option(description="How long to keep the records: one minute to ten years.")],
 ) -> None:
     """Set how far back `resource explain` can look.
 

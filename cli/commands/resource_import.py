@@ -43,15 +43,18 @@ IMPORT_COLUMNS = (
 
 CleanupTemplates = Annotated[
     list[str] | None,
-    typer.Option(metavar="TEMPLATE", help="Each row's cleanup, as in 'file:path={path}'; may be repeated."),
+    typer.Option(metavar="TEMPLATE", description="Each row's cleanup, as in 'file:path={path}'; may be repeated."),
 ]
-FormatFlag = Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")]
+FormatFlag = Annotated[Format | None, typer.Option(description="The listing's format, if it is ambiguous.")]
 ColumnFlag = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The column that holds the names; a number if there is no header.")
+    str | None,
+    typer.Option(metavar="NAME", description="The column that holds the names; a number if there is no header."),
 ]
 NameTemplate = Annotated[
     str | None,
-    typer.Option(metavar="TEMPLATE", help="Each row's resource name, as in 'uploads/{name}'. Default: '{name}'."),
+    typer.Option(
+        metavar="TEMPLATE", description="Each row's resource name, as in 'uploads/{name}'. Default: '{name}'."
+    ),
 ]
 
 
@@ -68,7 +71,8 @@ NameTemplate = Annotated[
 def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="JSON lines, or any listing if you give --cleanup; `-` is stdin.")
+        str,
+        typer.Argument(metavar="FILE", description="JSON lines, or any listing if you give --cleanup; `-` is stdin."),
     ],
     cleanup: CleanupTemplates = None,
     name: NameTemplate = None,
@@ -76,12 +80,18 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     column: ColumnFlag = None,
     ttl: Annotated[
         int,
-        duration_option(help="How long the lease on each imported resource lasts. Nothing is cleaned before it ends."),
+        duration_option(
+            description="How long the lease on each imported resource lasts. Nothing is cleaned before it ends."
+        ),
     ] = "1d",  # type: ignore[assignment]  # typer parses it
-    holder: Annotated[str, typer.Option(help="The holder of the new leases. Default: as for `lease acquire`.")] = "",
-    grace: Annotated[int | None, duration_option(help="Time between the last lease and the cleanup.")] = None,
-    from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line. The first line is 1.")] = 1,
-    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip bad lines, and import the others.")] = False,
+    holder: Annotated[
+        str, typer.Option(description="The holder of the new leases. Default: as for `lease acquire`.")
+    ] = "",
+    grace: Annotated[int | None, duration_option(description="Time between the last lease and the cleanup.")] = None,
+    from_line: Annotated[
+        int, typer.Option(metavar="N", ge=1, description="Begin with this line. The first line is 1.")
+    ] = 1,
+    skip_bad: Annotated[bool, typer.Option("--skip-bad", description="Skip bad lines, and import the others.")] = False,
     root: Root = "",
 ) -> None:
     """Start tracking existing files or objects.

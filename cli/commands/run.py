@@ -21,17 +21,20 @@ app = typer.Typer()
 )
 def run(  # typer reads flags from parameters
     invocation: Invocation,
-    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")],
+    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", description="The program and its arguments.")],
     *,
     dir: Annotated[  # noqa: A002  # the client's `temp_dir` uses the same name
-        str | None, typer.Option(help="Where to make the folder. Default: GARBAGETRUCK_DIR, or the default root.")
+        str | None,
+        typer.Option(description="Where to make the folder. Default: GARBAGETRUCK_DIR, or the default root."),
     ] = None,
-    ttl: Annotated[int, duration_option(help="After a crash, the folder's lease ends within this time.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
+    ttl: Annotated[
+        int, duration_option(description="After a crash, the folder's lease ends within this time.")
+    ] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
     grace: Grace = None,
     label: Labels = None,
     fallback: Annotated[
         bool,
-        typer.Option("--fallback", help="If the cluster does not answer, use the system's temporary folder."),
+        typer.Option("--fallback", description="If the cluster does not answer, use the system's temporary folder."),
     ] = False,
 ) -> None:
     """Run COMMAND with a temporary folder as its TMPDIR.

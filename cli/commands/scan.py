@@ -49,17 +49,17 @@ app = typer.Typer()
 GIVE_REFERENCES = "give --references FILE, or, after --, a command that prints the names in use"
 
 CleanupTemplate = Annotated[
-    list[str], typer.Option(metavar="TEMPLATE", help="Each file's cleanup, as in 'file:path={path}'.")
+    list[str], typer.Option(metavar="TEMPLATE", description="Each file's cleanup, as in 'file:path={path}'.")
 ]
 ReferencesCommand = Annotated[
-    list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
+    list[str] | None, typer.Argument(metavar="[COMMAND]", description="A program that prints the references, after --.")
 ]
 BUCKET_ADDRESSES = " or ".join(f"{each.url_start}{each.bucket_word.upper()}/PREFIX" for each in OBJECT_STORES)
 BucketAddress = Annotated[
-    str, filter_option(metavar="URL", help=f"Scan {BUCKET_ADDRESSES}. Names are full object keys.")
+    str, filter_option(metavar="URL", description=f"Scan {BUCKET_ADDRESSES}. Names are full object keys.")
 ]
 ReferenceFiles = Annotated[
-    list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
+    list[str] | None, typer.Option(metavar="FILE", description="The names in use; `-` is stdin. May be repeated.")
 ]
 
 
@@ -76,32 +76,44 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     context: typer.Context,
     cleanup: CleanupTemplate,
     argv: ReferencesCommand = None,
-    folder: Annotated[str, filter_option(metavar="DIR", help="Scan this folder. Names are relative to it.")] = "",
-    bucket: BucketAddress = "",
-    listing: Annotated[str, filter_option(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
-    prefix: Annotated[str, filter_option(help="With --folder or --listing: scan only names with this prefix.")] = "",
-    references: ReferenceFiles = None,
-    older_than: Annotated[int, duration_option(help="Report only files that have not changed for this long.")] = "3d",  # type: ignore[assignment]  # typer parses it
-    import_file: Annotated[
-        str, typer.Option(metavar="FILE", help="Write the findings here, for `resource import`.")
+    folder: Annotated[
+        str, filter_option(metavar="DIR", description="Scan this folder. Names are relative to it.")
     ] = "",
-    name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
+    bucket: BucketAddress = "",
+    listing: Annotated[str, filter_option(metavar="FILE", description="Scan what this file lists; `-` is stdin.")] = "",
+    prefix: Annotated[
+        str, filter_option(description="With --folder or --listing: scan only names with this prefix.")
+    ] = "",
+    references: ReferenceFiles = None,
+    older_than: Annotated[
+        int, duration_option(description="Report only files that have not changed for this long.")
+    ] = "3d",  # type: ignore[assignment]  # typer parses it
+    import_file: Annotated[
+        str, typer.Option(metavar="FILE", description="Write the findings here, for `resource import`.")
+    ] = "",
+    name: Annotated[
+        str, typer.Option(metavar="TEMPLATE", description="A resource's name in the import file.")
+    ] = "{name}",
     allow: Annotated[
-        list[Doubt] | None, typer.Option(help="Write the import file despite this problem; may be repeated.")
+        list[Doubt] | None, typer.Option(description="Write the import file despite this problem; may be repeated.")
     ] = None,
-    format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002
+    format: Annotated[Format | None, typer.Option(description="The references' format, if it is ambiguous.")] = None,  # noqa: A002
     column: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="The column that holds the names in a list of references. Give it once for all lists, or once for"
-            " each list.",
+            description="The column that holds the names in a list of references. Give it once for all lists, or once"
+            " for each list.",
         ),
     ] = None,
-    listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
-    listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
+    listing_format: Annotated[
+        Format | None, typer.Option(description="The listing's format, if it is ambiguous.")
+    ] = None,
+    listing_column: Annotated[
+        str | None, typer.Option(metavar="NAME", description="The listing's column of names.")
+    ] = None,
     endpoint_url: Annotated[
-        str, typer.Option(metavar="URL", help="With --bucket: the S3 server, or the Azure account.")
+        str, typer.Option(metavar="URL", description="With --bucket: the S3 server, or the Azure account.")
     ] = "",
 ) -> None:
     """Find files or objects that nothing refers to. It deletes nothing.

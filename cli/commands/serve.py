@@ -34,11 +34,14 @@ def serve(
     context: typer.Context,
     config: ConfigFile,
     bootstrap: Annotated[
-        bool, typer.Option("--bootstrap", help="Create a new cluster in an empty data folder.")
+        bool, typer.Option("--bootstrap", description="Create a new cluster in an empty data folder.")
     ] = False,
-    join: Annotated[bool, typer.Option("--join", help="Join an existing cluster with an empty data folder.")] = False,
+    join: Annotated[
+        bool, typer.Option("--join", description="Join an existing cluster with an empty data folder.")
+    ] = False,
     init_only: Annotated[
-        bool, typer.Option("--init-only", help="With --bootstrap or --join: only prepare the folder. Safe to repeat.")
+        bool,
+        typer.Option("--init-only", description="With --bootstrap or --join: only prepare the folder. Safe to repeat."),
     ] = False,
 ) -> None:
     """Run one node of a cluster.
@@ -62,39 +65,49 @@ def serve(
 Storage = Annotated[
     str,
     typer.Option(
-        metavar="none|folder|postgres", help="Where backups and the history go: nowhere, DIR/storage, or PostgreSQL."
+        metavar="none|folder|postgres",
+        description="Where backups and the history go: nowhere, DIR/storage, or PostgreSQL.",
     ),
 ]
 BasePort = Annotated[
-    int, typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports.")
+    int,
+    typer.Option(
+        description="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports."
+    ),
 ]
 FileRoots = Annotated[
     list[Path] | None,
     typer.Option(
         metavar="DIR",
-        help="Another folder to clean; may be repeated. The handler `file` then deletes files, but no folders.",
+        description="Another folder to clean; may be repeated. The handler `file` then deletes files, but no folders.",
     ),
 ]
 Postgres = Annotated[
-    str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")
+    str,
+    typer.Option(metavar="embedded|DSN", description="The server for --storage postgres. Default: an embedded one."),
 ]
 Handlers = Annotated[
     Path | None,
-    typer.Option(metavar="FILE", help="TOML file with more [handlers.NAME] tables. The nodes reload it on changes."),
+    typer.Option(
+        metavar="FILE", description="TOML file with more [handlers.NAME] tables. The nodes reload it on changes."
+    ),
 ]
 Access = Annotated[
-    str, typer.Option(metavar="off|observe|enforce", help="Access control. Default: enforce with --grants, else off.")
+    str,
+    typer.Option(
+        metavar="off|observe|enforce", description="Access control. Default: enforce with --grants, else off."
+    ),
 ]
 Tls = Annotated[
     bool,
     typer.Option(
         "--tls",
-        help="Also listen with TLS. Each node gets two more ports, counted up from PORT+300 for tokens and from"
+        description="Also listen with TLS. Each node gets two more ports, counted up from PORT+300 for tokens and from"
         " PORT+350 for client certificates.",
     ),
 ]
 TlsClients = Annotated[
-    list[str] | None, typer.Option(metavar="NAME", help="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
+    list[str] | None, typer.Option(metavar="NAME", description="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
 ]
 
 up_app = typer.Typer()
@@ -110,20 +123,22 @@ up_app = typer.Typer()
     ),
 )
 def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
-    data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
-    nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
+    data_dir: Annotated[Path, typer.Option(description="Folder of the cluster.")] = Path("garbagetruck-data"),
+    nodes: Annotated[int, typer.Option(description="How many nodes.")] = 3,
     base_port: BasePort = 7_100,
     storage: Storage = "none",
     postgres: Postgres = "",
-    fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
-    restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", description="Begin with an empty cluster. DIR/files stays.")
+    ] = False,
+    restart: Annotated[bool, typer.Option("--restart", description="Restart a node that exits.")] = False,
     ready_timeout: Annotated[
-        int, duration_option("--ready-timeout", help="How long the nodes may take to start.")
+        int, duration_option("--ready-timeout", description="How long the nodes may take to start.")
     ] = "10m",  # type: ignore[assignment]
     file_root: FileRoots = None,
     handlers: Handlers = None,
     grants: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A grants file. Changes to it apply at once.")
+        Path | None, typer.Option(metavar="FILE", description="A grants file. Changes to it apply at once.")
     ] = None,
     access: Access = "",
     tls: Tls = False,

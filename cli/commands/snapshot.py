@@ -58,7 +58,7 @@ VERIFIED_SO_FAR = "{snapshot_id}: {chunks_verified} of {chunks} chunks, {bytes_v
 
 app = typer.Typer(
     name="snapshot",
-    help="Back up the cluster, and restore it after a disaster.",
+    description="Back up the cluster, and restore it after a disaster.",
     no_args_is_help=True,
 )
 
@@ -68,25 +68,27 @@ def _declare_snapshot_source_option(verb: str) -> object:
         "--from",
         envvar=f"GARBAGETRUCK_SNAPSHOT_{verb}_FROM",
         metavar="DATA_DIR|FILE|DSN|DIR",
-        help="Read a storage (postgresql://... or a folder), a node's data folder or a file, without a cluster. The"
-        " password comes from storage.password_file of --config, PGPASSWORD or PGPASSFILE.",
+        description="Read a storage (postgresql://... or a folder), a node's data folder or a file, without a cluster."
+        " The password comes from storage.password_file of --config, PGPASSWORD or PGPASSFILE.",
     )
 
 
 DataDir = Annotated[
     Path | None,
-    typer.Option("--data-dir", metavar="DIR", help="Read a node's data folder directly, even while it runs."),
+    typer.Option("--data-dir", metavar="DIR", description="Read a node's data folder directly, even while it runs."),
 ]
 Config = Annotated[
     Path | None,
-    typer.Option("--config", metavar="FILE", help="With --from: a node's configuration, for the password and schema."),
+    typer.Option(
+        "--config", metavar="FILE", description="With --from: a node's configuration, for the password and schema."
+    ),
 ]
 Cluster = Annotated[
     str,
     typer.Option(
         "--cluster",
         metavar="ID",
-        help="With --from: the cluster's id. Default: that of --config, or the storage's only cluster.",
+        description="With --from: the cluster's id. Default: that of --config, or the storage's only cluster.",
     ),
 ]
 
@@ -100,10 +102,11 @@ Cluster = Annotated[
 def create(
     invocation: Invocation,
     node: Annotated[
-        str, typer.Option(metavar="ID", help="The node that takes the snapshot. Default: the first to answer.")
+        str, typer.Option(metavar="ID", description="The node that takes the snapshot. Default: the first to answer.")
     ] = "",
     wait_timeout: Annotated[
-        int, duration_option("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
+        int,
+        duration_option("--wait-timeout", description="How long to wait at most. The snapshot continues after that."),
     ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
     """Take a snapshot now, and copy it to the storage."""
@@ -129,7 +132,7 @@ def save(
     file: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help="The file to write. An existing file is replaced only by a complete snapshot."
+            metavar="FILE", description="The file to write. An existing file is replaced only by a complete snapshot."
         ),
     ],
 ) -> None:
@@ -204,13 +207,14 @@ def verify(
         list[str] | None,
         typer.Argument(
             metavar="[FILE|ID]...",
-            help="Files written by `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
+            description="Files written by `snapshot save`, or ids of snapshots in the storage. Default: all in the"
+            " storage.",
         ),
     ] = None,
     source: Annotated[str, _declare_snapshot_source_option("VERIFY")] = "",
     data_dir: Annotated[
         Path | None,
-        typer.Option("--data-dir", metavar="DIR|FILE", help="Read a node's data folder, or one snapshot file."),
+        typer.Option("--data-dir", metavar="DIR|FILE", description="Read a node's data folder, or one snapshot file."),
     ] = None,
     config: Config = None,
     cluster: Cluster = "",
@@ -251,13 +255,15 @@ def migrate(
             "--from",
             envvar="GARBAGETRUCK_SNAPSHOT_MIGRATE_FROM",
             metavar="DSN",
-            help="The database, as the role that owns the schema. The password comes from the address,"
+            description="The database, as the role that owns the schema. The password comes from the address,"
             " PGPASSWORD or PGPASSFILE.",
         ),
     ],
     config: Annotated[
         Path | None,
-        typer.Option("--config", metavar="FILE", help="A node's configuration, for storage.schema and timeouts."),
+        typer.Option(
+            "--config", metavar="FILE", description="A node's configuration, for storage.schema and timeouts."
+        ),
     ] = None,
 ) -> None:
     """Create or upgrade the storage's tables in PostgreSQL.
@@ -467,37 +473,37 @@ From = Annotated[
         "--from",
         envvar="GARBAGETRUCK_SNAPSHOT_RESTORE_FROM",
         metavar="DATA_DIR|FILE|DSN|DIR",
-        help="A stopped node's data folder, a file written by `snapshot save`,"
+        description="A stopped node's data folder, a file written by `snapshot save`,"
         " or the storage (postgresql://... or a folder)."
         " The password comes from storage.password_file of --config.",
     ),
 ]
 NewConfig = Annotated[
-    Path, typer.Option("--config", metavar="FILE", help="Configuration of the restored cluster's first node.")
+    Path, typer.Option("--config", metavar="FILE", description="Configuration of the restored cluster's first node.")
 ]
 NewFolder = Annotated[
     Path | None,
-    typer.Option("--data-dir", metavar="DIR", help="The new, empty folder. Default: node.data_dir of --config."),
+    typer.Option("--data-dir", metavar="DIR", description="The new, empty folder. Default: node.data_dir of --config."),
 ]
 Incarnation = Annotated[
     int | None,
     typer.Option(
         "--incarnation",
-        min=1,
-        max=INCARNATION_MAX,
+        ge=1,
+        le=INCARNATION_MAX,
         metavar="N",
-        help="A number that rises with each restore. Default: one above the highest known.",
+        description="A number that rises with each restore. Default: one above the highest known.",
     ),
 ]
 At = Annotated[
     str | None,
-    typer.Option("--at", metavar="INDEX|TIME", help="From a storage: stop at this entry or time (ISO 8601)."),
+    typer.Option("--at", metavar="INDEX|TIME", description="From a storage: stop at this entry or time (ISO 8601)."),
 ]
 OldClusterIsDead = Annotated[
     bool,
     typer.Option(
         "--old-cluster-is-dead",
-        help="When restoring from a storage, skip the check that the old cluster has stopped writing to it.",
+        description="When restoring from a storage, skip the check that the old cluster has stopped writing to it.",
     ),
 ]
 

@@ -72,10 +72,10 @@ app = typer.Typer()
 def status(
     invocation: Invocation,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Also exit with 1 if held-back cleanups need an operator.")
+        bool, typer.Option("--strict", description="Also exit with 1 if held-back cleanups need an operator.")
     ] = False,
     safe_to_stop: Annotated[
-        bool, typer.Option("--safe-to-stop", help="Exit with 0 if it is safe to stop any one node, else with 1.")
+        bool, typer.Option("--safe-to-stop", description="Exit with 0 if it is safe to stop any one node, else with 1.")
     ] = False,
 ) -> None:
     """Show the cluster's health, and any held-back cleanups. Exit code 0: healthy, 1: degraded, 3: unreachable."""
@@ -349,20 +349,23 @@ def watch(
         typer.Option(
             "--from",
             envvar="GARBAGETRUCK_WATCH_FROM",
-            min=0,
-            max=INDEX_MAX,
+            ge=0,
+            le=INDEX_MAX,
             metavar="INDEX",
-            help="Start at the event with this index. 0: only new events.",
+            description="Start at the event with this index. 0: only new events.",
         ),
     ] = 0,
-    resource: Annotated[str, filter_option(help="Only events of this resource.")] = "",
+    resource: Annotated[str, filter_option(description="Only events of this resource.")] = "",
     type: Annotated[  # noqa: A002  # typer derives the environment variable from this name
-        list[str] | None, typer.Option("--type", metavar="TYPE", help="Only events of this type; may be repeated.")
+        list[str] | None,
+        typer.Option("--type", metavar="TYPE", description="Only events of this type; may be repeated."),
     ] = None,
     all_namespaces: Annotated[
-        bool, typer.Option("--all-namespaces", "-A", help="Events of every namespace and of the cluster itself.")
+        bool, typer.Option("--all-namespaces", "-A", description="Events of every namespace and of the cluster itself.")
     ] = False,
-    limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after N events. Default: never.")] = None,
+    limit: Annotated[
+        int | None, typer.Option(ge=1, metavar="N", description="Stop after N events. Default: never.")
+    ] = None,
 ) -> None:
     """Print events as they happen, one per line.
 

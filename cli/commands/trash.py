@@ -46,7 +46,9 @@ from garbagetruck.cluster.handlers.file.selection import (
     select_entries,
 )
 
-app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
+app = typer.Typer(
+    name="trash", description="List, restore and purge the files in a root's trash.", no_args_is_help=True
+)
 
 ROWS_PER_PRINT = 1_000
 COLUMNS = (
@@ -63,9 +65,11 @@ DONE_COLUMNS = (*COLUMNS[:4], *COLUMNS[5:7])
 
 Paths = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[PATH]...", help="Only these files or folders, relative to the root or absolute."),
+    typer.Argument(metavar="[PATH]...", description="Only these files or folders, relative to the root or absolute."),
 ]
-RootFolder = Annotated[str, typer.Option("--root", metavar="DIR", help="The root of a file handler or of a worker.")]
+RootFolder = Annotated[
+    str, typer.Option("--root", metavar="DIR", description="The root of a file handler or of a worker.")
+]
 FILTERS = ("prefix", "since", "until")
 CHANGES = (*FILTERS, "all", "dry_run")
 
@@ -74,13 +78,18 @@ CHANGES = (*FILTERS, "all", "dry_run")
 class Chosen(Invocation):
     """An `Invocation` with the flags that select entries of the trash."""
 
-    prefix: Annotated[str, filter_option("--prefix", help="Only paths that begin with this text.")] = ""
+    prefix: Annotated[str, filter_option("--prefix", description="Only paths that begin with this text.")] = ""
     since: Annotated[
-        Moment | None, time_option("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
+        Moment | None,
+        time_option("--since", description="Only what was trashed at or after this time: 2h, 02:00, a date."),
     ] = None
-    until: Annotated[Moment | None, time_option("--until", help="Only what was trashed at or before this time.")] = None
-    all: Annotated[bool, typer.Option("--all", help="Select everything in the trash.")] = False
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")] = False
+    until: Annotated[
+        Moment | None, time_option("--until", description="Only what was trashed at or before this time.")
+    ] = None
+    all: Annotated[bool, typer.Option("--all", description="Select everything in the trash.")] = False
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="List what would be done, and change nothing.")] = (
+        False
+    )
 
     def build_selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
         """Build a `Selection` from the flags and paths.

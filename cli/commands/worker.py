@@ -42,10 +42,10 @@ OUTCOME_WIDTH = 12
 Concurrency = Annotated[
     int | None,
     typer.Option(
-        min=1,
-        max=CONCURRENCY_MAX,
+        ge=1,
+        le=CONCURRENCY_MAX,
         metavar="N",
-        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT},"
+        description=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT},"
         f" and {FILE_CONCURRENCY_DEFAULT} without COMMAND.",
     ),
 ]
@@ -64,24 +64,25 @@ Concurrency = Annotated[
 def worker(  # typer reads flags from parameters
     invocation: Invocation,
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help='Name of a handler with kind = "worker".')],
+    name: Annotated[str, typer.Argument(metavar="NAME", description='Name of a handler with kind = "worker".')],
     argv: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[COMMAND]", help="The program that deletes, and its arguments, after --."),
+        typer.Argument(metavar="[COMMAND]", description="The program that deletes, and its arguments, after --."),
     ] = None,
     *,
     root: Annotated[
-        str | None, typer.Option(metavar="DIR", help="For a per_host handler: the local folder to clean.")
+        str | None, typer.Option(metavar="DIR", description="For a per_host handler: the local folder to clean.")
     ] = None,
     trash: Annotated[
-        int | None, duration_option(help="Without COMMAND: keep what is removed in the root's trash for this long.")
+        int | None,
+        duration_option(description="Without COMMAND: keep what is removed in the root's trash for this long."),
     ] = None,
     free_space_min: Annotated[
-        str, typer.Option(metavar="SIZE", help="Purge the oldest trash early below this free space: 20GiB, 5%.")
+        str, typer.Option(metavar="SIZE", description="Purge the oldest trash early below this free space: 20GiB, 5%.")
     ] = "",
     kill_after: Annotated[
         int | None,
-        duration_option(help="Time between SIGTERM and SIGKILL for COMMAND. It counts toward attempt_timeout."),
+        duration_option(description="Time between SIGTERM and SIGKILL for COMMAND. It counts toward attempt_timeout."),
     ] = None,
     concurrency: Concurrency = None,
 ) -> None:

@@ -80,7 +80,8 @@ class OneAtATime:
     async def __call__[ResultT](self, call: Callable[[], ResultT], /) -> ResultT:
         while self._latest is not None and not self._latest.done():
             await asyncio.wait([self._latest])
-        running = self._latest = asyncio.ensure_future(self._run_blocking(call))
+        running = asyncio.ensure_future(self._run_blocking(call))
+        self._latest = running
         return await asyncio.shield(running)
 
 
