@@ -16,7 +16,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import IO, NamedTuple, override
 
-from garbagetruck.base.reading import TextError
+from garbagetruck.base.reading import TextError, convert_recursion_error
 from garbagetruck.cli.listings.documents import Document
 from garbagetruck.cli.listings.text import Text
 from garbagetruck.cli.output.render import print_note
@@ -86,7 +86,10 @@ def _to_json_lines(file: IO[bytes]) -> Iterator[bytes]:
         yield from (each.encode(errors="surrogateescape") for each in text.pieces)
         return
     document = Document(text, WRITE_LINES)
-    yield from (f"{json.dumps(each)}\n".encode() for each in document.entries())
+    for entry in document.entries():
+        with convert_recursion_error():  # writing JSON takes more stack than reading it
+            line = json.dumps(entry)
+        yield f"{line}\n".encode()
     if document.partial:
         print_note(f"Warning: this is only a part of a list; {document.partial}")
 

@@ -360,6 +360,7 @@ async def test_dot_slash_names_get_one_warning(api, tmp_path):
         (b"PK\x03\x04\x14\x00", "spreadsheet"),
         (b"\x1f\x8b\x08\x00", "cut off"),
         (b"[" * 500_000, "nested more than"),
+        (b"[" * 50_000 + b"]" * 50_000, "nested more than"),
         (b'[\n{"resource": "a"}\n{"resource": "b"}]', "not JSON in line 3 (Expecting ',' or ']')"),
         (b'[\n{"resource": "a"},\n]', "not JSON in line 3"),
         (b'{"resources": [{"resource": "a"}', "not JSON in line 1"),

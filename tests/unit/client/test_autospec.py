@@ -76,7 +76,7 @@ def test_mock_of_the_synchronous_truck_checks_calls(make):
 
 
 def test_synchronous_method_does_not_look_asynchronous():
-    """From Python 3.12 on, `Mock(spec=...)` looks behind `__wrapped__`."""
+    """`Mock(spec=...)` looks behind `__wrapped__`."""
     assert not inspect.iscoroutinefunction(inspect.unwrap(SyncTruck.acquire))
     assert not inspect.iscoroutine(Mock(spec=SyncTruck).acquire("a"))
     assert "self" not in inspect.signature(garbagetruck.connect_sync("127.0.0.1:1").acquire).parameters
