@@ -83,4 +83,5 @@ def test_counter_sees_one_more_call():
 
     count(1)  # it fills caches
 
+    assert count(3) == {name: 3 * figure for name, figure in count(1).items()}
     assert len(rises({"row": count(1)}, {"row": count(2)})) == 1 + work.COUNTS_INSTRUCTIONS

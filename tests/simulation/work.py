@@ -56,7 +56,7 @@ from garbagetruck.storage.memory import MemoryStorage, Vault
 from tests.support import file_roots
 
 RECORD = Path(__file__).with_name("work.json")
-COUNTS_INSTRUCTIONS = sys.version_info[:2] == (3, 11)
+COUNTS_INSTRUCTIONS = sys.version_info[:2] == (3, 15)
 """Each version of Python has other instructions. Its calls are nearly the same: asyncio's turns differ."""
 REPEATS, TOGETHER = 16, 64
 WINDOW_S, APART_S = 6, 0.05
@@ -67,8 +67,6 @@ RARE = ("Capture.", "note_digest")
 WARM_UPS = 4
 
 PRODUCT = str(Path(garbagetruck.__file__).parent)
-INLINED = ("<listcomp>", "<setcomp>", "<dictcomp>")
-"""From Python 3.12 on these are no calls."""
 
 
 @cache
@@ -101,7 +99,7 @@ class Work:
         counts = Counter({("log", what, ""): count for what, count in self.log.items()})
         for who, code, events in self._functions:
             name = f"{code.co_qualname} in {Path(code.co_filename).name}"
-            counts[who, "calls", name] += events["call"] * (code.co_name not in INLINED)
+            counts[who, "calls", name] += events["call"]
             counts[who, "instructions", name] += events["opcode"]
         return counts
 
@@ -113,9 +111,10 @@ class Work:
             is_generated = code.co_filename == "<string>"  # a method of a dataclass
             if not is_counted((frame.f_back.f_code if is_generated else code).co_filename):
                 return None
-            frame.f_trace_lines, frame.f_trace_opcodes = False, COUNTS_INSTRUCTIONS
             if id(code) not in known:
                 known[id(code)] = self._counter(who, code)
+            frame.f_trace = known[id(code)]  # Python reports instructions only to a frame that has its tracer already
+            frame.f_trace_lines, frame.f_trace_opcodes = False, COUNTS_INSTRUCTIONS
             return known[id(code)](frame, event, None)
 
         return called
@@ -409,7 +408,7 @@ def main(argument=""):
         return
     text = as_json(NAMES)
     if argument:
-        assert COUNTS_INSTRUCTIONS, "the record is made with Python 3.11"
+        assert COUNTS_INSTRUCTIONS, "the record is made with Python 3.15"
         RECORD.write_text(f"{text}\n")
     print(text)
 
