@@ -30,6 +30,7 @@ import msgspec
 
 from garbagetruck.base.printing import redact_secrets
 from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_pem
+from garbagetruck.base.tls import accept_common_authorities
 from garbagetruck.cluster.handlers import reject_unknown_parameters
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.examining import ExaminingHandler
@@ -424,7 +425,7 @@ def load_tls_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
     read_pems(handler, options)  # This reports unreadable files more precisely than `ssl` does.
     try:
         with provide_utf8_pem_file(options.authority) if options.authority else nullcontext() as authority:
-            context = ssl.create_default_context(cafile=authority)
+            context = accept_common_authorities(ssl.create_default_context(cafile=authority))
     except (OSError, ValueError) as error:
         raise _build_unusable_file_error(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2

@@ -180,7 +180,9 @@ def call(method: str, path: str, body: bytes | None = None) -> Any:
     namespace, token = ((ACCOUNT / each).read_text() for each in ("namespace", "token"))
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/apply-patch+yaml"}
     request = Request(f"https://{server}/api/v1/namespaces/{namespace}/configmaps/{path}", body, headers, method=method)
-    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt")))
+    tls = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it would reject the authorities of old EKS clusters
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=tls))
     with opener.open(request, timeout=API_TIMEOUT_S) as response:
         return json.load(response)
 

@@ -27,6 +27,7 @@ from azure.storage.blob import BlobProperties
 from azure.storage.blob.aio import ContainerClient
 
 from garbagetruck.base.printing import HIDDEN
+from garbagetruck.base.tls import accept_common_authorities
 from garbagetruck.base.units import DAY_S
 from garbagetruck.cluster.handlers import convert_import_errors
 from garbagetruck.cluster.handlers.azure.account import Account
@@ -73,8 +74,9 @@ class Connection:
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as opened:
+            tls = accept_common_authorities(ssl.create_default_context())
             session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=ssl.create_default_context()),
+                connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=tls),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 middlewares=(_send_deletion_once,),
                 auto_decompress=False,

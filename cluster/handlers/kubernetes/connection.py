@@ -47,6 +47,7 @@ from garbagetruck.base.reading import (
     read_pem,
     read_text,
 )
+from garbagetruck.base.tls import accept_common_authorities
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, normalize_server_url
 from garbagetruck.cluster.handlers.services import find_words_to_redact, retry_after_s
@@ -242,9 +243,7 @@ def _create_tls_context(config: SingleConfig) -> ssl.SSLContext:
             key = make_pem_file(user.client_key, user.client_key_data)
             # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(certificate, key, password="")
-    # Python 3.13 enables strict X.509 checks, which reject CAs that kubectl accepts, such as those of old EKS clusters.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
+    return accept_common_authorities(context)
 
 
 def _create_auth(config: SingleConfig, for_plug_in: Mapping[str, object]) -> httpx2.Auth | None:

@@ -63,7 +63,7 @@ class Account:
         self.urls = {bucket: url.with_query(None) for bucket, url in presigned.items()}
         self.scopes = {bucket: url.query["X-Amz-Credential"].split("/")[2:4] for bucket, url in presigned.items()}
         """The signing region and service name of each bucket."""
-        # Python 3.13's default TLS context is not used, because it rejects certificates that AWS's tools accept.
+        # Python's default TLS context is not used, because it rejects certificates that AWS's tools accept.
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         with provide_utf8_pem_file(options.tls_authority or get_cert_path(verify=True)) as path:
             self.tls.load_verify_locations(path)

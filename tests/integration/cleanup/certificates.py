@@ -2,6 +2,7 @@
 
 import datetime as dt
 import ssl
+import subprocess
 from pathlib import Path
 
 from cryptography import x509
@@ -10,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from garbagetruck.cluster.access.issuing import Signed, make_authority, write
+from tests.programs import program
 
 HOST = "index.internal"
 DAY = dt.timedelta(days=1)
@@ -58,3 +60,12 @@ def _signed(authority: Signed, host: str, now: dt.datetime) -> Signed:
         .sign(authority.key, hashes.SHA256())
     )
     return Signed(certificate, key)
+
+
+def write_authority_without_key_usage(folder, name):
+    """openssl's default authority is like an old one of EKS: Python rejects it by default. It signs for 127.0.0.1."""
+    openssl = [program("openssl"), "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
+    leaf = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1"]
+    for each, more in (("ca", []), (name, leaf)):
+        command = [*openssl, "-subj", f"/CN={each}", "-keyout", f"{each}.key", "-out", f"{each}.pem", *more]
+        subprocess.run(command, cwd=folder, check=True, capture_output=True)

@@ -17,7 +17,7 @@ from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.certificates import HOST, serving, write_certificates
+from tests.integration.cleanup.certificates import HOST, serving, write_authority_without_key_usage, write_certificates
 from tests.integration.cleanup.http_service import LOOPBACK, Names, Service, http_handler
 
 ROW = {"path": "rows/42"}
@@ -297,3 +297,12 @@ def test_check_reports_bad_address_secret_or_tls(tmp_path: Path, closed_port) ->
     assert "handlers.index.tls.authority" in problem(
         **{**nobody, "base_url": f"https://127.0.0.1:{closed_port}"}, tls=missing
     )
+
+
+async def test_authority_need_not_be_strict(tmp_path):
+    write_authority_without_key_usage(tmp_path, "index")
+    async with (
+        Service(serving(tmp_path, "index")).served() as service,
+        http_handler(service.url, tls={"authority": str(tmp_path / "ca.pem")}) as handler,
+    ):
+        assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()

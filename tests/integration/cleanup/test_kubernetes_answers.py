@@ -3,8 +3,6 @@
 import asyncio
 import base64
 import json
-import ssl
-import subprocess
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -16,9 +14,8 @@ from aiohttp.test_utils import TestServer as Server
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
-from tests import programs
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.certificates import serving, write_certificates
+from tests.integration.cleanup.certificates import serving, write_authority_without_key_usage, write_certificates
 from tests.integration.ports import reserved_port
 from tests.support.waiting import eventually
 
@@ -225,20 +222,8 @@ async def test_plug_in_is_told_of_the_cluster_if_it_asks(tmp_path, wanted):
     assert json.loads((tmp_path / "told").read_text())["spec"].get("cluster") == (told if wanted else None)
 
 
-async def test_authority_need_not_be_strict(tmp_path, monkeypatch):
-    """Like an old one of EKS, openssl's default authority has no key usage. Python 3.13 is strict by default."""
-    openssl = [programs.program("openssl"), "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
-    leaf = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1"]
-    for name, more in (("ca", []), ("api", leaf)):
-        command = [*openssl, "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem", *more]
-        await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True, capture_output=True)
-
-    def strict_context(*, create=ssl.create_default_context, **arguments):
-        context = create(**arguments)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", strict_context)
+async def test_authority_need_not_be_strict(tmp_path):
+    write_authority_without_key_usage(tmp_path, "api")
     server = Server(web.Application())
     await server.start_server(ssl=serving(tmp_path, "api"))
     try:
