@@ -22,9 +22,6 @@ NODE_PACKAGES := $(VENV)/node/.installed $(VENV)/javascript/.installed $(VENV)/a
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 ETCD := $(VENV)/etcd/.installed
-# The Pythons that `make measurements` compares. Each gets a folder with the name of its series, such as 3.12.
-PYTHON_PINS := 3.11.17 3.12.15 3.13.16 3.14.8
-PYTHONS := $(patsubst %,$(VENV)/pythons/%/.installed,$(basename $(PYTHON_PINS)))
 # The release that the table `blocks` compares with.
 RELEASE_COMMIT := bae022cc
 RELEASE := $(VENV)/releases/$(RELEASE_COMMIT)/.installed
@@ -52,10 +49,9 @@ bench: $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Takes an hour or more, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
-# and MEASUREMENTS=--help says more. The other Pythons are installed only for their own table, and so is the release.
-PYTHONS_IF_MEASURED = $(if $(filter pythons,$(or $(filter-out -%,$(MEASUREMENTS)),pythons)),$(PYTHONS))
+# and MEASUREMENTS=--help says more. The release is installed only for its own table.
 RELEASE_IF_MEASURED = $(if $(filter blocks,$(or $(filter-out -%,$(MEASUREMENTS)),blocks)),$(RELEASE))
-measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGES) $(ETCD) $(PYTHONS_IF_MEASURED) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
+measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGES) $(ETCD) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
 	$(BIN)/python -m tools.measurements $(MEASUREMENTS)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
@@ -219,14 +215,6 @@ $(OLDEST_POSTGRES): tests/oldest-postgres.yml | $(BIN)/python
 
 $(ETCD): tools/measurements/etcd.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
-
-# Each runs this checkout with the pinned packages. `make measurements` names one that is missing before it begins.
-$(PYTHONS): $(VENV)/pythons/%/.installed: requirements.txt deploy/requirements-build.txt | $(BIN)/python
-	@test -n "$(CONDA)" && rm -rf $(@D) && echo "Installing Python $*" \
-		&& "$(CONDA)" create --yes --quiet --prefix "$(abspath $(@D))" --override-channels --channel conda-forge \
-			python=$(filter $*.%,$(PYTHON_PINS)) pip >/dev/null \
-		&& $(@D)/$(PIP) $(addprefix --requirement ,$^) && $(@D)/$(PIP) --no-build-isolation --editable . && touch $@ \
-		|| echo "Python $* was not installed, which takes micromamba, mamba or conda."
 
 # A checkout of its own, with the packages that the release has pinned.
 $(RELEASE): | $(BIN)/python

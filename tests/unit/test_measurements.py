@@ -13,7 +13,7 @@ from tools.measurements import __main__ as program
 from tools.measurements import commands, machine, page, results, running, summary
 from tools.measurements.commands import Command, Disturbed, Ended, Unusable, read_bench, read_chaos, read_figures
 from tools.measurements.figures import Plan, Rounds, Table, number, time
-from tools.measurements.tables import PYTHONS, TABLES
+from tools.measurements.tables import TABLES
 
 BEFORE = "".join(f"Prose.\n<!-- generated: {name} -->\nold\n<!-- end -->\n" for name in ("machine", "one", "two"))
 
@@ -74,11 +74,6 @@ def test_page_has_the_declared_tables_and_rows():
     for name, declare in TABLES.items():
         declared = page.table_part(declare(Plan(small=False)))
         assert first_cells(parts[name]) == first_cells(declared), f"run: make measurements MEASUREMENTS={name}"
-
-
-def test_make_installs_the_compared_pythons():
-    pins = re.search(r"PYTHON_PINS := (.*)", (ROOT / "Makefile").read_text())[1].split()
-    assert tuple(each.rpartition(".")[0] for each in pins) == PYTHONS
 
 
 def test_make_installs_the_compared_release():

@@ -20,7 +20,6 @@ GARBAGETRUCK = ("-c", "from garbagetruck.cli.main import main; main()")
 FREE_BASE_PORT = "FREE_BASE_PORT"
 """An argument that is replaced when the command starts."""
 VERSIONS = {
-    "python_version": r"- Python ([\d.]+)",
     "etcd_version": r"measuring etcd ([\d.]+)",
     "postgres_version": r"measuring PostgreSQL ([\d.]+)",
 }
@@ -68,11 +67,6 @@ class Command:
         return shlex.join([*map("=".join, self.variables.items()), self.python, *self.arguments])
 
 
-def other_python(series: str) -> str:
-    """Where make installs conda-forge's build of a series, such as 3.12."""
-    return str(Path(sys.prefix, "pythons", series, "bin", "python"))
-
-
 # -- garbagetruck bench ------------------------------------------------------------------------------------------------
 
 
@@ -84,10 +78,9 @@ def bench(
     operations: int | None = None,
     duration_s: float | None = None,
     constants: Mapping[str, object] | None = None,
-    series: str | None = None,
     needs: tuple[str, ...] = (),
 ) -> Command:
-    """One round of a scenario. `constants` are those of the bench's modules, and `series` chooses another Python."""
+    """One round of a scenario. `constants` are those of the bench's modules."""
     flags = ["--scenario", scenario, "--target", target, "--rounds", "1", "-o", "json"]
     flags += [] if operations is None else ["--operations", str(operations)]
     flags += [] if duration_s is None else ["--duration", f"{round(1_000 * duration_s)}ms"]
@@ -96,16 +89,12 @@ def bench(
     name = scenario if target == "self" else f"{scenario} beside {rival}"
     if rival in {"etcd", "postgres", "release"}:
         needs += (rival,)
-    if series:
-        name += f" on Python {series}"
-        needs += (series,)
     return Command(
         name,
         (*(("-m", "tools.measurements.tuned_bench", *tuned) if tuned else GARBAGETRUCK), "bench", *flags),
         read_bench,
         usual_s,
         needs=needs,
-        python=other_python(series) if series else sys.executable,
     )
 
 

@@ -15,7 +15,7 @@ import psutil
 from garbagetruck import __version__
 from garbagetruck.chaos.processes.cgroup import make_cgroup
 from garbagetruck.storage.embedded.server import EmbeddedPostgresError, find_binaries
-from tools.measurements.commands import RELEASE, other_python
+from tools.measurements.commands import RELEASE
 
 GIB = 2**30
 BUSY_CORES = 0.3
@@ -71,9 +71,8 @@ def _lack(need: str) -> str | None:
                 find_binaries()
             case "cgroup":
                 make_cgroup(GIB).rmdir()
-            case series:
-                is_installed = (Path(other_python(series)).parents[1] / ".installed").exists()
-                return None if is_installed else f"Python {series} is missing; {from_conda}"
+            case _:
+                raise ValueError(f"{need} is no known need")
     except EmbeddedPostgresError as error:
         return str(error)
     except OSError as error:

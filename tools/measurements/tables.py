@@ -19,7 +19,6 @@ from tools.measurements.figures import Declaration, Figure, Plan, Rounds, Table
 
 Line = tuple[str | Figure, ...]
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 """The Makefile pins their builds. The others are compared with the first."""
 
 
@@ -224,31 +223,6 @@ def _percentiles(taken: Rounds) -> str:
 
 def _outage(taken: Rounds) -> Figure:
     return taken.time("failover_ms")
-
-
-def pythons(plan: Plan) -> Table:
-    first, *others = compared = plan.size(PYTHONS, (PYTHONS[0], PYTHONS[-1]))
-    rounds, count, duration_s = plan.size((2, 3_000, 1), (1, 100, 0.2))
-    lives = plan.in_turns({each: bench("lifecycle", 21, operations=count, series=each) for each in compared}, rounds)
-    single = plan.in_turns(
-        {each: bench("acquire", 10, duration_s=duration_s, series=each) for each in compared}, rounds
-    )
-
-    def ratios(taken: Mapping[str, Rounds], name: str, **wanted: object) -> list[str]:
-        figures = {series: each.where(**wanted).number(name) for series, each in taken.items()}
-        return [(figures[series] / figures[first]).ranged for series in others]
-
-    return Table(
-        f"Figures are ratios to Python {lives[first].text('python_version')}, from {counted(rounds, 'round')} of"
-        f" `lifecycle --operations {count}` and as many of `acquire --duration {duration_s}s`.",
-        ("what", *others),
-        [
-            ("the version that ran", *(lives[each].text("python_version") for each in others)),
-            ("lives a second", *ratios(lives, "rate_per_s", load="full")),
-            ("acquires a second, 64 in flight", *ratios(single, "rate_per_s", in_flight=64)),
-            ("p50 with one in flight; less is better", *ratios(single, "p50_ms", in_flight=1)),
-        ],
-    )
 
 
 def size(plan: Plan) -> Table:
@@ -521,7 +495,6 @@ TABLES: Mapping[str, Declaration] = {
         spread,
         postgres,
         etcd,
-        pythons,
         size,
         workers,
         loads,
