@@ -165,11 +165,10 @@ def _build_command(declared: CommandInfo) -> Any:
 def _customize_argument_help(argument: Any) -> None:
     """Make the help show a positional argument in the manual's style, such as `[PATH...]`.
 
-    Newer versions of typer would show `[[PATH]...]... <list[str]>`.
+    typer would show `[[PATH]...]... <list[str]>`.
     """
     name = argument.metavar.strip("[].") + ("..." if argument.nargs == -1 else "")
     argument.get_usage_pieces = lambda _: [name if argument.required else f"[{name}]"]
-    # With typer 0.20, newer versions of click would omit the argument from the help.
     argument.get_help_record = lambda _: (name, argument.help or "")
 
 

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, overload, override
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload, override
 
 from garbagetruck.client.calls.leases import One
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
@@ -40,6 +40,10 @@ from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.session import Session
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World
+
+# Unused here, but released.
+T = TypeVar("T")
+S = TypeVar("S")
 
 SyncMany = list[str] | list["SyncLease"] | list[One] | tuple[One, ...]
 """Several leases, given as lease objects or as ids."""

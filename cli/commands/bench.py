@@ -33,6 +33,17 @@ OPERATIONS_MAX = 1_000_000_000
 app = typer.Typer()
 
 
+Rival = Annotated[
+    str,
+    typer.Option(
+        description="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd`"
+        " runs the etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the"
+        " scenarios lifecycle, block and upload. `closed` runs GarbageTruck with TLS and enforced grants. To"
+        " compare with another version, give the path of its Python interpreter, or of a checkout with a .venv."
+    ),
+]
+
+
 @app.command(
     "bench",
     epilog=format_examples(
@@ -50,15 +61,7 @@ def bench(
             metavar="NAME", description=f"One of {', '.join(SCENARIOS)}; may be repeated. Default: the first ten."
         ),
     ] = None,
-    target: Annotated[
-        str,
-        typer.Option(
-            description="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd`"
-            " runs the etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the"
-            " scenarios lifecycle, block and upload. `closed` runs GarbageTruck with TLS and enforced grants. To"
-            " compare with another version, give the path of its Python interpreter, or of a checkout with a .venv."
-        ),
-    ] = "self",
+    target: Rival = "self",
     rounds: Annotated[
         int | None,
         typer.Option(

@@ -330,6 +330,12 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
     )
 
 
+KeptFolder = Annotated[
+    Path | None,
+    typer.Option(metavar="DIR", description="Keep histories and reports here, and node data if a run did not pass."),
+]
+
+
 @app.command(
     "run",
     epilog=format_examples(
@@ -351,12 +357,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     nodes: Nodes = None,
     size: Size = None,
     seed: Annotated[int | None, typer.Option(description="Seed of all random choices. Default: a new one.")] = None,
-    keep: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR", description="Keep histories and reports here, and node data if a run did not pass."
-        ),
-    ] = None,
+    keep: KeptFolder = None,
     output: Output = Shape.TABLE,
 ) -> None:
     """Run fault scenarios on real processes.

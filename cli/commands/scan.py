@@ -61,6 +61,18 @@ BucketAddress = Annotated[
 ReferenceFiles = Annotated[
     list[str] | None, typer.Option(metavar="FILE", description="The names in use; `-` is stdin. May be repeated.")
 ]
+ScannedFolder = Annotated[str, filter_option(metavar="DIR", description="Scan this folder. Names are relative to it.")]
+NamePrefix = Annotated[str, filter_option(description="With --folder or --listing: scan only names with this prefix.")]
+ReferenceColumns = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME",
+        description="The column that holds the names in a list of references. Give it once for all lists, or once"
+        " for each list.",
+    ),
+]
+ListingFormat = Annotated[Format | None, typer.Option(description="The listing's format, if it is ambiguous.")]
+ListingColumn = Annotated[str | None, typer.Option(metavar="NAME", description="The listing's column of names.")]
 
 
 @command(
@@ -76,14 +88,10 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     context: typer.Context,
     cleanup: CleanupTemplate,
     argv: ReferencesCommand = None,
-    folder: Annotated[
-        str, filter_option(metavar="DIR", description="Scan this folder. Names are relative to it.")
-    ] = "",
+    folder: ScannedFolder = "",
     bucket: BucketAddress = "",
     listing: Annotated[str, filter_option(metavar="FILE", description="Scan what this file lists; `-` is stdin.")] = "",
-    prefix: Annotated[
-        str, filter_option(description="With --folder or --listing: scan only names with this prefix.")
-    ] = "",
+    prefix: NamePrefix = "",
     references: ReferenceFiles = None,
     older_than: Annotated[
         int, duration_option(description="Report only files that have not changed for this long.")
@@ -98,20 +106,9 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         list[Doubt] | None, typer.Option(description="Write the import file despite this problem; may be repeated.")
     ] = None,
     format: Annotated[Format | None, typer.Option(description="The references' format, if it is ambiguous.")] = None,  # noqa: A002
-    column: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME",
-            description="The column that holds the names in a list of references. Give it once for all lists, or once"
-            " for each list.",
-        ),
-    ] = None,
-    listing_format: Annotated[
-        Format | None, typer.Option(description="The listing's format, if it is ambiguous.")
-    ] = None,
-    listing_column: Annotated[
-        str | None, typer.Option(metavar="NAME", description="The listing's column of names.")
-    ] = None,
+    column: ReferenceColumns = None,
+    listing_format: ListingFormat = None,
+    listing_column: ListingColumn = None,
     endpoint_url: Annotated[
         str, typer.Option(metavar="URL", description="With --bucket: the S3 server, or the Azure account.")
     ] = "",
