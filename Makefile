@@ -173,10 +173,16 @@ $(FIXED_DISK): tests/fixed_disk.py | $(BIN)/python
 	@touch $@
 
 $(DEVELOPMENT): tests/requirements.txt | $(FIXED_DISK)
-$(VENV)/.deploy-installed: tests/deploy/requirements.txt
 $(VENV)/.bench-installed: cli/bench/requirements.txt
 $(VENV)/.%-installed: $(RUNTIME)
 	$(PIP_INSTALL) --requirement $(filter %.txt,$^)
+	@touch $@
+
+# pip compiles uWSGI, and some Pythons lack the shared library for that. The tests then say what they left out.
+$(VENV)/.deploy-installed: tests/deploy/requirements.txt $(RUNTIME)
+	grep -v '^uwsgi==' $< | $(PIP_INSTALL) --requirement /dev/stdin
+	@$(PIP_INSTALL) $$(grep '^uwsgi==' $<) 2>/dev/null \
+		|| echo "uWSGI was not built, which takes a C compiler, and Python's headers and shared library."
 	@touch $@
 
 # In a new checkout, each worker would compile all tests and libraries at once. This does it once, in two halves.
