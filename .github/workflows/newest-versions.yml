@@ -14,14 +14,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # pip clones this checkout
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2 # it installs the Pythons, and the servers that the handlers clean
+      - uses: mamba-org/setup-micromamba@v2 # it installs Python, and the servers that the handlers clean
         with:
           init-shell: none
       - run: git config --system --add safe.directory '*'

@@ -29,7 +29,7 @@ jobs:
             packages: tests/deploy/packages.txt
     # The tests change users and mount file systems, so they run as root, in a container of their own.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4
@@ -38,7 +38,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,5 +1,5 @@
 # Build it in a checkout or an unpacked sdist. docs/operations/deploy/image.md has the commands.
-FROM python:3.12-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source
 COPY requirements.txt deploy/requirements-build.txt ./
@@ -14,7 +14,7 @@ COPY . .
 RUN /opt/build/bin/hatchling build --target wheel --directory /wheel \
     && /opt/garbagetruck/bin/pip install --no-deps /wheel/*.whl
 
-FROM python:3.12-slim-bookworm
+FROM python:3.15-slim-bookworm
 LABEL org.opencontainers.image.title="GarbageTruck" \
     org.opencontainers.image.version="0.8.0" \
     org.opencontainers.image.licenses="Apache-2.0"

@@ -36,9 +36,9 @@ SUITES = {
 """The tests that depend most on how libraries behave."""
 
 
-def run_suite(python, suite, folder, *options):
+def run_suite(python, suite, folder):
     """Run one of `SUITES` in an environment that has `TEST_TOOLS`."""
-    chosen = ["-m", "not long", *options, *(f"tests/{each}" for each in SUITES[suite].split())]
+    chosen = ["-m", "not long", *(f"tests/{each}" for each in SUITES[suite].split())]
     # Libraries use deprecated parts of each other.
     fixed = ["-q", "-W", "ignore::DeprecationWarning", "-p", "no:cacheprovider", f"--basetemp={folder}"]
     path = os.pathsep.join([f"{sys.prefix}/programs/bin", *os.get_exec_path()])

@@ -1,5 +1,7 @@
 """Machines with a real systemd, sshd and sudo: containers of Debian 12, on a network of their own.
 
+Debian's Python is too old, so they have conda-forge's, which trusts the machine's authorities.
+
 Each has the user `ann`, who may use sudo, and the users `bob` and `eve`, who may not. `desk` is the workstation. A
 machine is called `NAME.example.com`, and sees the shared roots below /srv. Debian's files are kept in the environment;
 delete them for newer ones.
@@ -29,7 +31,7 @@ from tests.programs import leave_out, program
 from tests.support.waiting import until
 
 PAGE = "docs/operations/production.md"
-PACKAGES = "python3-venv,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql,iproute2,curl"
+PACKAGES = "ca-certificates,libatomic1,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql,iproute2,curl"
 DEBIAN = Path(sys.prefix) / f"machine-{zlib.crc32(PACKAGES.encode()):08x}.tar"
 HOSTS = {"desk": 100, "db": 101, "app": 102, "s3": 103, **{f"n{each}": each for each in range(1, 6)}}
 COMMAND_S_MAX = 300
@@ -42,6 +44,8 @@ echo 'ann ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/ann
 su ann -c 'ssh-keygen -q -t ed25519 -N "" -f ~/.ssh/id_ed25519 && cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys'
 echo "*.example.com $(cat /etc/ssh/ssh_host_ed25519_key.pub)" > /etc/ssh/ssh_known_hosts
 printf '[global]\nno-index = true\nfind-links = /opt/wheels\n' > /etc/pip.conf
+ln -s /opt/python/bin/python3 /opt/python/bin/python3.15 /usr/local/bin
+ln -sf /etc/ssl/certs/ca-certificates.crt /opt/python/ssl/cert.pem
 systemctl disable postgresql apt-daily.timer apt-daily-upgrade.timer
 : > /etc/machine-id
 cd /opt/checkout
@@ -58,7 +62,11 @@ def prepared_root(folder):
     root = folder / "root"
     (root / "opt/checkout").mkdir(parents=True)
     run("tar", "--extract", "--numeric-owner", "--exclude=./dev/*", "--file", DEBIAN, "--directory", root)
-    download = "-m pip download --no-deps --python-version 3.11 -r requirements.txt -r deploy/requirements-build.txt"
+    create = (
+        "create --yes --quiet --override-channels --channel=conda-forge --relocate-prefix=/opt/python --always-copy"
+    )
+    run(program("micromamba"), *create.split(), f"--prefix={root}/opt/python", "python=3.15")
+    download = "-m pip download --no-deps -r requirements.txt -r deploy/requirements-build.txt"
     run(sys.executable, *download.split(), "setuptools", "wheel", "--dest", root / "opt/wheels", cwd=ROOT)
     run("cp", "--archive", "--parents", *committed_paths(), root / "opt/checkout", cwd=ROOT)
     names = "".join(f"10.0.0.{number} {name}.example.com\n" for name, number in HOSTS.items())

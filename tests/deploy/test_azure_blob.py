@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 EXAMPLE = "examples/workers/azure_blob"
-AZURITE = "azurite@3.35.0"  # the last that runs on Node.js 20
+AZURITE = "azurite@3.38.0"
 AZURITE_FLAGS = ("--blobHost=127.0.0.1", "--blobPort=0", "--inMemoryPersistence", "--disableTelemetry")
 NPM_FLAGS = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
 KEY = base64.b64encode(secrets.token_bytes(64)).decode()

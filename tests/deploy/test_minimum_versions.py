@@ -18,11 +18,6 @@ from tests.deploy.files import run
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1800)]
 
 PROJECT = project_table()["project"]
-NEED_NEWER_LIBRARIES = (
-    "test_common_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
-    "test_every_parameter_has_help_text",  # old typer with click 8.5 drops the help of arguments
-    "(test_every_command and equal)",  # typer's own words for a number that is too large: "less than or equal to"
-)
 APPLICATION_TEST = """
 import garbagetruck
 
@@ -75,7 +70,7 @@ def test_bench_draws_its_chart(python, tmp_path):
 
 @pytest.mark.parametrize("suite", SUITES)
 def test_suite_passes(python, suite, tmp_path):
-    run_suite(python, suite, tmp_path, "-k", " and ".join(f"not {each}" for each in NEED_NEWER_LIBRARIES))
+    run_suite(python, suite, tmp_path)
 
 
 def test_fixture_works_with_oldest_pytest(python, tmp_path):

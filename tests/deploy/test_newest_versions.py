@@ -1,4 +1,4 @@
-"""Both distributions work with what pip installs today, outside the checkout, on the oldest and the newest Python.
+"""Both distributions work with what pip installs today, outside the checkout, on the newest Python.
 
 .github/workflows/newest-versions.yml runs this file every week.
 """
@@ -35,7 +35,6 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1800)]
 
 PROJECT = project_table()["project"]
-PYTHONS = {"oldest": PROJECT["requires-python"].removeprefix(">="), "newest": "3"}
 EXTRAS = f"[{','.join(PROJECT['optional-dependencies'])}]"
 APPLICATION = """
 import sys, threading, garbagetruck
@@ -86,10 +85,10 @@ def install(python, folder, *requirements):
     return folder
 
 
-@pytest.fixture(scope="module", params=PYTHONS)
-def python(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
     folder = tmp_path_factory.mktemp("python")
-    yield conda_python(PYTHONS[request.param], folder / "python")
+    yield conda_python("3", folder / "python")
     shutil.rmtree(folder)
 
 

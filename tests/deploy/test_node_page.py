@@ -22,7 +22,7 @@ PAGE = "docs/guides/node.md"
 PACK, INSTALL = blocks(PAGE)[0].commands
 LOADS = """node -e 'require("garbagetruck-cluster").connect("127.0.0.1:1").then((truck) => truck.close())'"""
 CONNECT = 'import { connect } from "garbagetruck-cluster";\nconst truck = await connect();\n'
-TYPESCRIPT = "typescript@5.9.3 @types/node@20.19.0"
+TYPESCRIPT = "typescript@7.1.2 @types/node@26.6.13"
 TEMPORARY = """
     import { takeOver, tempDir, tempFile, use } from "garbagetruck-cluster";
     const ticket: string = await tempFile("s3://media/tmp/", { suffix: ".jpg" }, (upload) => upload.handOver("7d"));

@@ -19,11 +19,9 @@ from tests.deploy.files import run
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(project_table()["project"]["classifiers"]))
-OLD_BUILD = "3.12.3"
-"""It lacks `os.O_PATH`, `fcntl.F_OFD_SETLK` and `time.CLOCK_BOOTTIME`."""
 
 
-@pytest.fixture(params=[*VERSIONS, OLD_BUILD])
+@pytest.fixture(params=VERSIONS)
 def command(request, tmp_path):
     """The `garbagetruck` of a new installation, which prints Python's deprecation warnings."""
     prefix = tmp_path / "python"

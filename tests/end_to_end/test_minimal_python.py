@@ -1,4 +1,4 @@
-"""Nodes and clients run where Python or the kernel lacks a part. tests/deploy/test_pythons.py tries real builds."""
+"""Nodes and clients run where Python or the kernel lacks a part."""
 
 import subprocess
 import sys

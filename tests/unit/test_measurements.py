@@ -173,11 +173,12 @@ def test_small_run_never_reaches_the_page(checkout):
     assert checkout.ran == "abcdabcd"
 
 
-def test_missing_program_is_named_before_anything_runs(checkout, capsys):
-    checkout.needs = ("2.7",)
+def test_missing_program_is_named_before_anything_runs(checkout, capsys, monkeypatch):
+    checkout.needs = ("etcd",)
+    monkeypatch.setattr(machine, "search_path", lambda: str(checkout.folder))
     assert checkout.make() == 2
     assert checkout.ran == ""
-    assert "Python 2.7 is missing" in capsys.readouterr().err
+    assert "etcd is not on the PATH" in capsys.readouterr().err
 
 
 def test_table_says_that_the_machine_was_busy(checkout, monkeypatch):

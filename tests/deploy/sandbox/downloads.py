@@ -45,7 +45,7 @@ def wheels(source):
     pins = [line for line in text.splitlines() if not line.startswith("#")] + PINS["pypi"]["packages"]
 
     def fetch(target):
-        download = ("-m", "pip", "download", "--no-deps", "--python-version=3.12", f"--dest={target}")
+        download = ("-m", "pip", "download", "--no-deps", f"--dest={target}")
         run(sys.executable, *download, *pins, umask=READABLE_BY_ALL)
 
     return _cached("wheels", pins, fetch)

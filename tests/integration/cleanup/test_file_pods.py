@@ -310,7 +310,7 @@ def test_user_without_a_name_is_asked_for_a_role(tmp_path, monkeypatch, closed_p
     storage = f'[storage]\nkind = "postgres"\ndsn = "postgresql://127.0.0.1:{closed_port}/backups"\n'
     (tmp_path / "node.toml").write_text(MINIMAL + storage)
     (problem,) = check_configuration(tmp_path / "node.toml", {}, {}, warn=print)
-    assert re.search("names no role|No username", str(problem)), "Python 3.13 has words of its own"
+    assert "No username" in str(problem)
 
 
 async def test_missing_right_names_the_binding(tmp_path):

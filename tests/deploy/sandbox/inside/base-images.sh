@@ -3,7 +3,7 @@
 set -euo pipefail
 
 tar --create --directory /srv/base . |
-    docker import --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8' - python:3.12-slim-bookworm
+    docker import --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8' - python:3.15-slim-bookworm
 rm --recursive /srv/base
 
 # The first container of every pod.
