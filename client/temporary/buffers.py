@@ -9,6 +9,8 @@ import gc
 import inspect
 import io
 import os
+import weakref
+from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import chain, compress, starmap
@@ -27,10 +29,18 @@ def flush(descriptors: Collection[int]) -> None:
     """Write the buffers of these descriptors to their files. Raises `OSError` if such a file cannot be written."""
     # Flushing a pipe could block, and a descriptor may be closed by now.
     files = set(filter(os.path.isfile, descriptors))
+    in_order: deque[Any] = deque()
     for buffer in _all_buffers():
         with suppress(ValueError, AttributeError):  # the buffer is closed, detached or not fully initialized
-            if _underlying_descriptor(buffer) in files:
-                buffer.flush()
+            if _underlying_descriptor(buffer) not in files:
+                continue
+            if _writes_directly_to_file(buffer):
+                in_order.append(buffer)
+            else:  # The buffer within a `GzipFile` writes into the file's buffer, but does not flush it.
+                in_order.appendleft(buffer)
+    for buffer in in_order:
+        with suppress(ValueError):  # another thread has closed it
+            buffer.flush()
     for each in filter(os.path.isfile, files):
         if is_nfs(os.fstat(each).st_dev):  # other machines see only the data that has reached the NFS server
             os.fsync(each)
@@ -63,6 +73,10 @@ def _underlying_descriptor(layer: Any) -> int | None:
     return None
 
 
+def _writes_directly_to_file(buffer: object) -> bool:
+    return issubclass(type(_wrapped_stream(buffer)), io.FileIO)
+
+
 def _wrapped_stream(layer: object) -> object:
     """Return the stream that `layer` wraps, or None. No property of a third-party class is called."""
     for kind, name in INNER_ATTRIBUTES.items():
@@ -72,4 +86,5 @@ def _wrapped_stream(layer: object) -> object:
         inner = inspect.getattr_static(layer, name, None)
         if inner is not None:
             return inner
-    return None
+    owner = inspect.getattr_static(layer, "gzip_file", None)  # the buffer within a `GzipFile` leads back to it
+    return owner() if type(owner) is weakref.ref else None

@@ -4,6 +4,7 @@ import gzip
 import http.client
 import io
 import os
+import random
 import socket
 import sys
 import tempfile
@@ -113,6 +114,16 @@ def test_layers_of_the_standard_library_are_flushed(folder):
         work.hand_over("1s")
         assert zlib.decompressobj(wbits=31).decompress((work / "packed").read_bytes()) == b"a"
         assert [each.read_text() for each in (work / named.name, work / "random")] == ["b", "c"]
+
+
+def test_buffer_within_a_binary_gzip_file_is_flushed(folder):
+    content = random.Random(1).randbytes(300_000)
+    with temp_dir(folder) as work, gzip.open(work / "packed", "wb") as packed:
+        packed.write(content)
+        work.hand_over("1s")
+        readable = zlib.decompressobj(wbits=31).decompress((work / "packed").read_bytes())
+    assert content.startswith(readable)
+    assert len(readable) > 250_000, "only the compressor may hold something back"
 
 
 def test_tuples_that_another_thread_builds_survive(folder):
