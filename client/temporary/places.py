@@ -145,7 +145,17 @@ def place_of_destination(typed: Path) -> Place:
     """Return the root and path of what a rename to `typed` would replace. A final symbolic link is not followed."""
     if typed.name == "..":
         return split_into_root_and_path(os.path.realpath(typed))
-    return split_into_root_and_path(str(typed.parent.resolve() / typed.name))
+    return split_into_root_and_path(str(_resolve_unless_loop(typed.parent) / typed.name))
+
+
+def _resolve_unless_loop(folder: Path) -> Path:
+    """Return the real path of a folder, which may be missing or closed. Raise `OSError` for a loop of links."""
+    try:
+        return folder.resolve(strict=True)
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            raise
+        return folder.resolve()
 
 
 def refresh_nfs_cache(place: Place) -> Place:
