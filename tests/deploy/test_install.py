@@ -24,7 +24,8 @@ with garbagetruck.testing.Cluster() as cluster, garbagetruck.connect_sync() as t
     cluster.advance("2m")
     assert cluster.cleaned == ["a"]
 """
-NEIGHBOURS = "import boto3, dbt_common.events.types, opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
+NEIGHBOURS = "import boto3, opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
+"""dbt is only installed, because the version that pip chooses cannot be imported on Python 3.15."""
 
 
 def commands(heading):
