@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.backlog import has_backlog
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import LaterEntry, Succession, codec, features
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
@@ -138,4 +139,8 @@ def _let_all_expire(machine, advance):
         if not (state.leases or state.sessions or state.draining):
             return
         advance(max(TTLS_MS))
+        for _ in range(SWEEPS_MAX):  # as a leader does, or timers that look again every minute would take every sweep
+            if not has_backlog(state):
+                break
+            advance(0)
     raise AssertionError("I4: a lease or a session never ends")
