@@ -5,6 +5,7 @@ Each download is kept in `CACHE`, under a name that depends on its pins. You may
 
 import fcntl
 import hashlib
+import re
 import shutil
 import sys
 import tomllib
@@ -34,6 +35,11 @@ def python():
     return _conda("python", "--relocate-prefix=/usr/local", *PINS["conda"]["python"])
 
 
+def released_python():
+    """The same for the images of earlier releases."""
+    return _conda("released-python", "--relocate-prefix=/usr/local", *PINS["conda"]["released_python"])
+
+
 def programs():
     """A folder with Kubernetes, etcd, CoreDNS and Helm in `bin`."""
     return _conda("programs", *PINS["conda"]["programs"])
@@ -43,12 +49,13 @@ def wheels(source):
     """A folder with the packages that the Dockerfile in the folder `source` installs."""
     text = (source / "requirements.txt").read_text() + (source / "deploy/requirements-build.txt").read_text()
     pins = [line for line in text.splitlines() if not line.startswith("#")] + PINS["pypi"]["packages"]
+    series = re.search(r"FROM python:([\d.]+)", (source / "deploy/image/Dockerfile").read_text())[1]
 
     def fetch(target):
-        download = ("-m", "pip", "download", "--no-deps", f"--dest={target}")
+        download = ("-m", "pip", "download", "--no-deps", f"--python-version={series}", f"--dest={target}")
         run(sys.executable, *download, *pins, umask=READABLE_BY_ALL)
 
-    return _cached("wheels", pins, fetch)
+    return _cached("wheels", (series, pins), fetch)
 
 
 def _debian(name, suite, packages):
