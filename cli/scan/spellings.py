@@ -66,7 +66,7 @@ def decode_hex_and_base64(text: str) -> Iterator[str]:
         base64_candidates = {run, *run.split("/")} if has_capitals else ()
         for part in base64_candidates:
             with suppress(ValueError):
-                contents.append(base64.b64decode(part.translate(_TO_STANDARD_BASE64), padded=False))
+                contents.append(base64.b64decode(f"{part.translate(_TO_STANDARD_BASE64)}=="))
         for each in contents:
             plain = each.decode(errors="surrogateescape")
             if plain.isprintable() and _LIKE_A_NAME.search(plain):

@@ -66,7 +66,7 @@ def prepared_root(folder):
         "create --yes --quiet --override-channels --channel=conda-forge --relocate-prefix=/opt/python --always-copy"
     )
     run(program("micromamba"), *create.split(), f"--prefix={root}/opt/python", "python=3.15")
-    download = "-m pip download --no-deps -r requirements.txt -r deploy/requirements-build.txt"
+    download = "-m pip download --no-deps --python-version 3.15 -r requirements.txt -r deploy/requirements-build.txt"
     run(sys.executable, *download.split(), "setuptools", "wheel", "--dest", root / "opt/wheels", cwd=ROOT)
     run("cp", "--archive", "--parents", *committed_paths(), root / "opt/checkout", cwd=ROOT)
     names = "".join(f"10.0.0.{number} {name}.example.com\n" for name, number in HOSTS.items())

@@ -91,7 +91,7 @@ class GuideReader(Reader):
 
 def provide_packages(site, folder):
     """Give the machines Node.js, and caches from which pip and npm install without a network."""
-    download = "-m pip download --only-binary :all: -r examples/filepond/requirements.txt"
+    download = "-m pip download --only-binary :all: --python-version 3.15 -r examples/filepond/requirements.txt"
     run(sys.executable, *download.split(), "--dest", folder / "wheels", cwd=ROOT)
     shutil.copytree(ROOT / "examples/tus_server", folder / "tus")
     install = f"npm pack {ROOT}/client/node && npm install"

@@ -25,7 +25,7 @@ with garbagetruck.testing.Cluster() as cluster, garbagetruck.connect_sync() as t
     assert cluster.cleaned == ["a"]
 """
 NEIGHBOURS = "import boto3, opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
-"""dbt is only installed, because the version that pip chooses cannot be imported on Python 3.15."""
+"""dbt is only installed, because the version that pip chooses for Python 3.15 cannot be imported."""
 
 
 def commands(heading):

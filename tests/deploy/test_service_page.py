@@ -53,7 +53,7 @@ def site(machine_root, tmp_path):
     """A database server and an S3 store whose certificate all machines trust, and the example's packages for pip."""
     names, wheels = ("desk", "n1", "db", "s3"), tmp_path / "wheels"
     pins = [f"--constraint={each}" for each in ("requirements.txt", "tests/requirements.txt")]
-    download = "-m pip download --only-binary :all: -r examples/price_lists/requirements.txt"
+    download = "-m pip download --only-binary :all: --python-version 3.15 -r examples/price_lists/requirements.txt"
     run(sys.executable, *download.split(), *pins, "--dest", wheels, cwd=ROOT)
     run("sh", "-ec", CERTIFICATE, cwd=tmp_path)
     with closing(Machines(machine_root, tmp_path, shared=("uploads",))) as site:
