@@ -360,7 +360,6 @@ async def test_dot_slash_names_get_one_warning(api, tmp_path):
         (b"PK\x03\x04\x14\x00", "spreadsheet"),
         (b"\x1f\x8b\x08\x00", "cut off"),
         (b"[" * 500_000, "nested more than"),
-        (b"[" * 50_000 + b"]" * 50_000, "nested more than"),
         (b'[\n{"resource": "a"}\n{"resource": "b"}]', "not JSON in line 3 (Expecting ',' or ']')"),
         (b'[\n{"resource": "a"},\n]', "not JSON in line 3"),
         (b'{"resources": [{"resource": "a"}', "not JSON in line 1"),
@@ -374,6 +373,15 @@ def test_other_format_gets_one_message(content, cause, flags):
     assert (ran.exit_code, ran.stdout) == (1, "")
     (message,) = ran.stderr.splitlines()
     assert cause in message
+    assert "nothing was sent" in message
+
+
+@pytest.mark.parametrize("depth", [20_000, 50_000, 70_000, 100_000])
+def test_deep_document_gets_one_message(depth):
+    """Python reads deeper JSON than it writes. Both limits depend on its version and on the size of the stack."""
+    ran = CliRunner().invoke(app, ["resource", "import", "-"], b"[" * depth + b"]" * depth)
+    assert (ran.exit_code, ran.stdout) == (1, "")
+    (message,) = ran.stderr.splitlines()
     assert "nothing was sent" in message
 
 
