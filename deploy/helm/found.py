@@ -152,7 +152,7 @@ def has_been_in_a_cluster(folder: Path) -> bool:
 
 
 def path_exists(path: Path) -> bool:
-    """Unlike `Path.exists`, this raises if the volume cannot be read. Such a volume must not count as empty."""
+    """Whether the path exists. Unlike `Path.exists`, this raises, so that an unreadable volume is not called empty."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
