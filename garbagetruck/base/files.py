@@ -30,15 +30,8 @@ This many UTF-8 characters, a random part and the suffix always fit the 255-byte
 
 
 def path_exists(path: Path) -> bool:
-    """Return True if the path exists, and False only if the file system reports that it does not.
-
-    Unlike `Path.exists`, this raises all other errors instead of returning False.
-    """
-    try:
-        path.stat()
-    except FileNotFoundError, NotADirectoryError:
-        return False
-    return True
+    """Return True if the path leads to anything. Unlike `Path.exists`, this raises if that cannot be found out."""
+    return _read_mode(path, follow_links=True) != 0
 
 
 def path_is_folder(path: Path) -> bool:
@@ -57,7 +50,7 @@ def path_is_link(path: Path) -> bool:
 
 
 def _read_mode(path: Path, *, follow_links: bool) -> int:
-    """Return the `st_mode` of a path, or 0 if the path leads to nothing."""
+    """Return the `st_mode` of a path, or 0 if the path leads to nothing, as a dangling link or a loop of links does."""
     try:
         return path.stat(follow_symlinks=follow_links).st_mode
     except ValueError:  # no file can have this name

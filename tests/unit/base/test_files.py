@@ -133,6 +133,7 @@ def test_looks_tell_files_folders_and_links_apart(tmp_path):
     def found(look):
         return [name for name in names if look(tmp_path / name)]
 
+    assert found(path_exists) == ["file", "folder", "link"]
     assert found(path_is_file) == ["file"]
     assert found(path_is_folder) == ["folder", "link"]
     assert found(path_is_link) == ["link", "loop"]

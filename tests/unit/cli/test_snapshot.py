@@ -112,6 +112,8 @@ def test_verify_distinguishes_files_from_ids(folder: Path, storage: Path, monkey
     Path(snapshot_id).touch()
     run("verify", snapshot_id, "--timeout", "50ms", exits=3)  # the cluster is asked
     assert "absent.snap does not exist" in run("verify", "absent.snap", exits=4).stderr
+    Path("loop.snap").symlink_to("loop.snap")
+    assert "loop.snap does not exist" in run("verify", "loop.snap", exits=4).stderr
     assert "specify either files or ids" in run("verify", folder, snapshot_id, exits=2).stderr
     assert "omit --from" in run("verify", folder, "--from", storage, exits=2).stderr
     for address in (storage, f"postgresql://truck:opensesame@127.0.0.1:{closed_port}/trucks"):

@@ -1,6 +1,6 @@
 """A folder that cannot be read never passes for an empty one (I17).
 
-A loop of links stands for EACCES and EIO: every version of Python hides it in `exists` and `glob`, from root too.
+A link to an overlong name stands for EACCES and EIO. It fails for root too, and `exists` and `glob` hide that.
 """
 
 import os
@@ -15,7 +15,7 @@ from garbagetruck.storage.errors import StorageFailed
 
 def unreadable(path):
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.symlink_to(path.name)
+    path.symlink_to("x" * 300)
 
 
 @pytest.mark.parametrize(
@@ -41,6 +41,6 @@ def test_i16_unreadable_record_does_not_make_a_root_new(tmp_path):
     unreadable(tmp_path / "data" / SEEN_FOLDER)
     (root := tmp_path / "root").mkdir()
     folder = os.open(root, os.O_RDONLY)
-    with pytest.raises(OSError, match="symbolic links"):
+    with pytest.raises(OSError, match="name too long"):
         Markers(tmp_path / "data").find_problem(str(root), folder)
     os.close(folder)
