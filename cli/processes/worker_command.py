@@ -73,15 +73,26 @@ def find_program(name: str) -> str:
     found = shutil.which(name)
     if found is not None:
         return str(Path(found).absolute())
-    if "/" in name:
-        remedy = pods.choose_remedy("use chmod +x", in_pod="give its volume `defaultMode: 0555`, or mend the `image`")
-        exists = path_exists(Path(name))
-        problem = f"is not an executable file; {remedy}" if exists else "does not exist; check the path"
-    elif name and path_is_file(Path(name)):
-        problem = f"is not on PATH; write ./{name}"
-    else:
-        problem = "is not on PATH; pass the program and each argument separately, because no shell is used"
+    problem = _explain_unusable_path(Path(name)) if "/" in name else _explain_unknown_name(name)
     raise UsageError(f"{name!r} {problem}", flag="COMMAND")
+
+
+def _explain_unusable_path(path: Path) -> str:
+    try:
+        exists = path_exists(path)
+    except OSError as error:
+        return f"cannot be read: {error.strerror}; check the path and its permissions"
+    if not exists:
+        return "does not exist; check the path"
+    remedy = pods.choose_remedy("use chmod +x", in_pod="give its volume `defaultMode: 0555`, or mend the `image`")
+    return f"is not an executable file; {remedy}"
+
+
+def _explain_unknown_name(name: str) -> str:
+    with suppress(OSError):  # the working directory may be closed to this user
+        if path_is_file(Path(name)):
+            return f"is not on PATH; write ./{name}"
+    return "is not on PATH; pass the program and each argument separately, because no shell is used"
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,6 +181,23 @@ def test_wrong_usage_is_refused_at_the_start(arguments, reported, tmp_path, monk
     assert reported in " ".join(ran.stderr.split())
 
 
+@pytest.mark.parametrize(
+    ("target", "program", "reported"),
+    [
+        ("broken", "./broken", "'./broken' does not exist"),
+        ("x" * 300, "./broken", "'./broken' cannot be read: File name too long"),
+        ("x" * 300, "broken", "'broken' is not on PATH"),
+    ],
+    ids=["loop", "unreadable path", "unreadable name"],
+)
+def test_program_behind_a_broken_link_is_wrong_usage(target, program, reported, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "broken").symlink_to(target)
+    ran = CliRunner().invoke(app, ["worker", "previews", "--", program])
+    assert ran.exit_code == 2
+    assert reported in " ".join(ran.stderr.split())
+
+
 @pytest.mark.parametrize(("said", "sizes"), [("4096", [4_096]), ("-1", []), ("1.5", [])])
 async def test_command_tells_its_size(said, sizes, tmp_path):
     task = task_of()
