@@ -19,8 +19,6 @@ from tools.measurements.figures import Declaration, Figure, Plan, Rounds, Table
 
 Line = tuple[str | Figure, ...]
 
-"""The Makefile pins their builds. The others are compared with the first."""
-
 
 def cleanups(plan: Plan) -> Table:
     count, leased, below_prefix = plan.size((10_000, 1_500, 20_000), (200, 30, 30))
