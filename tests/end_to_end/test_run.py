@@ -60,12 +60,14 @@ def test_server_answers_on_its_socket(tmp_path):
     socket.socket(socket.AF_UNIX).bind(f"{tmp_path}/server.sock")
 """
 POOL = """
-import os, pathlib
+import multiprocessing, os, pathlib, sys
 from concurrent.futures import ProcessPoolExecutor
-pool = ProcessPoolExecutor(2)
-pathlib.Path("pid").write_text(str(pool.submit(os.getpid).result()))
-os.kill(os.getpid(), 9)
+if __name__ == "__main__":
+    pool = ProcessPoolExecutor(2, multiprocessing.get_context(sys.argv[1]))
+    pathlib.Path("pid").write_text(str(pool.submit(os.getpid).result()))
+    os.kill(os.getpid(), 9)
 """
+POOL_WRAPPER = "import subprocess, sys; sys.exit(subprocess.call([sys.executable, 'pool', sys.argv[1]]))"
 SHARING = f"""
 import os, pathlib, time
 from multiprocessing.shared_memory import SharedMemory
@@ -259,6 +261,7 @@ def test_path_too_long_for_chromium_is_warned_of(bench, cluster):
 @pytest.mark.parametrize(("argv", "is_beforehand"), [([sys.executable, "-m", "pytest"], True), (["sh", "job"], False)])
 def test_path_too_long_for_pytest_is_warned_of(bench, cluster, argv, is_beforehand):
     (bench.home / "job").write_text(f"{sys.executable} -m pytest")
+    (bench.home / "pytest.ini").write_text("[pytest]\naddopts = -p no:asyncio")  # it would print a warning of its own
     (bench.home / "test_it.py").write_text(SOCKET_TEST)
     code, _, err = bench.run("--dir", str(cluster.files / ("x" * 15)), *argv)
     assert (code, err.count("\n"), "sockets" in err) == (1, 1, True)
@@ -356,13 +359,14 @@ def test_i15_kill_leaves_nothing(bench, victim):
 
 
 @long
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
 @pytest.mark.parametrize(
-    ("script", "code"), [("exec {} pool", 137), ("{} pool; exit $?", 137), ("exec {} wrapper", 247)]
+    ("script", "code"), [("exec {} pool {}", 137), ("{} pool {}; exit $?", 137), ("exec {} wrapper {}", 247)]
 )
-def test_killed_command_ends_its_idle_workers(bench, script, code):
+def test_killed_command_ends_its_idle_workers(bench, script, code, method):
     (bench.home / "pool").write_text(POOL)
-    (bench.home / "wrapper").write_text("import subprocess, sys; sys.exit(subprocess.call([sys.executable, 'pool']))")
-    assert bench.run("sh", "-c", script.format(sys.executable))[0] == code
+    (bench.home / "wrapper").write_text(POOL_WRAPPER)
+    assert bench.run("sh", "-c", script.format(sys.executable, method))[0] == code
     assert has_exited(int((bench.home / "pid").read_text()))
 
 
