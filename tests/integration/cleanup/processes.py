@@ -1,5 +1,6 @@
 """Lets the test's own process crash, or run as an ordinary user, as a node's process might."""
 
+import codecs
 import contextlib
 import os
 
@@ -38,6 +39,7 @@ def crash_after(steps, error=Crash):
 
 @contextlib.contextmanager
 def as_user(user):
+    codecs.lookup("ascii")  # Python loads it on first use, and its library may be closed to that user
     os.seteuid(user)
     try:
         yield

@@ -31,6 +31,7 @@ from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from tests.integration.cleanup.calls import CLUSTER_ID, call_of, clean, descriptors_in, file_handler, names_in
 from tests.integration.cleanup.mounting import Mounts
+from tests.integration.cleanup.processes import as_user
 from tests.programs import program
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
 from tests.support.waiting import eventually
@@ -319,11 +320,10 @@ def small(request):
             subprocess.run([program(f"mkfs.{request.param}"), *options, image], check=True, capture_output=True)
             mounts.image(image, root)
         os.chown(root, NODE, NODE)
-        os.seteuid(NODE)
         try:
-            yield root
+            with as_user(NODE):
+                yield root
         finally:
-            os.seteuid(0)
             mounts.take_down()
 
 
