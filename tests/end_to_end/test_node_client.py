@@ -206,7 +206,7 @@ async def test_a_thread_that_cannot_start_gives_an_error(script, tmp_path, monke
     """Node.js runs a preloaded script on every thread."""
     preloaded = tmp_path / "preloaded.js"
     preloaded.write_text(f'if (!require("worker_threads").isMainThread) {fault};')
-    forbids = "--experimental-permission --allow-fs-read=*"
+    forbids = "--permission --allow-fs-read=*"
     monkeypatch.setenv("NODE_OPTIONS", forbids if fault == "forbidden" else f"--require {preloaded}")
     said, _ = await script('await connect("127.0.0.1:1").catch((error) => say([error.kind, error.message]))')
     ((kind, message),) = said
