@@ -21,6 +21,7 @@ def as_user(user, command, shown=()):
     `shown` has pairs of a folder and the path at which it appears.
     """
     own = {Path(each).resolve() for each in (sys.base_prefix, sys.prefix, Path(sys.executable).resolve().parent, ROOT)}
+    own.add(Path(sys.base_prefix))  # the environment may reach its Python through a link in a closed folder
     pairs = [*((each, each) for each in sorted(own)), *shown]
     closed = {each for _, path in pairs for each in Path(path).parents if not each.stat().st_mode & 0o001}
     script = [f"exec {10 + number}< '{folder}'" for number, (folder, _) in enumerate(pairs)]
