@@ -119,7 +119,7 @@ def in_string(text):
 def _strings(node, module):
     """Without docstrings and help texts. A module's constants are filled in."""
     match node:
-        case ast.Expr(ast.Constant()) | ast.keyword("help" | "examples"):
+        case ast.Expr(ast.Constant()) | ast.keyword("help" | "description" | "examples"):
             pass
         case ast.Constant(str(text)):
             yield node.lineno, text
@@ -145,7 +145,7 @@ def _words(nodes, module):
             case ast.Starred(ast.Call(ast.Name("flag_words"), words)):
                 yield from _words(words, module)
             case _:
-                yield _filled(ast.FormattedValue(node), module)
+                yield _filled(ast.FormattedValue(node, conversion=-1), module)
 
 
 def _filled(part, module):

@@ -27,7 +27,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
-ON_A_MACHINE = r"sudo|sh|scp|docker|kubectl|helm|pip|rsync|mount|umount|aws"
+ON_A_MACHINE = r"sudo|sh|\S*python|scp|docker|kubectl|helm|pip|rsync|mount|umount|aws"
 """These need a machine or another store, and ask for no grant of their own. tests/deploy has the machines."""
 IN_THE_SHELL = r"\.|export|cat|cd|echo|printf|sed|mkdir|mv|rm|touch|ls|sleep|kill|jq|split|for|add|restore|true;"
 CREDENTIALS = ("--endpoints", "--token-file", "--tls-certificate", "--tls-key")
@@ -481,8 +481,13 @@ def restore(operator):
         operator.run("garbagetruck cleanup resume -A --yes")
         return operator.follow(explained(operator, "thing", "in doubt"), "garbagetruck status")
 
+    def root_knows_the_founding():
+        """Until then, a restored cluster takes the root's progress file for that of an earlier cluster."""
+        return any(json.loads(each.read_text())["founded_ms"] for each in site.root.glob("*-fence-progress-*"))
+
     site, file = operator.site, operator.site.root / "thing"
     operator.run("garbagetruck cleanup pause -A")
+    until(root_knows_the_founding)
     operator.run("touch /srv/uploads/thing && garbagetruck lease acquire thing --ttl 3s --cleanup file:path=thing")
     operator.run("garbagetruck namespace set other")
     operator.run("garbagetruck lease acquire second -n other --ttl 3s --cleanup file:path=second")
