@@ -1,11 +1,11 @@
-# Needs Python 3.14+, pip, make and git. Each target creates .venv and installs what it needs. With micromamba, mamba or
+# Needs Python 3.15+, pip, make and git. Each target creates .venv and installs what it needs. With micromamba, mamba or
 # conda, the tests also get the programs in tests/programs.yml. Versions are pinned there and in the requirements files;
 # stamp files record that the installation is up to date.
 
 VENV := .venv
 BIN := $(VENV)/bin
-PYTHON ?= $(shell for candidate in python3.14 python3 python3.15 python; do \
-	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && { echo $$candidate; break; }; done)
+PYTHON ?= $(shell for candidate in python3.15 python3 python; do \
+	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null && { echo $$candidate; break; }; done)
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 # The pins are complete, and Python compiles the few modules that are used when it imports them.
 PIP := bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-compile
@@ -157,7 +157,7 @@ distclean: clean ## remove the environment, too
 	rm -rf $(VENV)
 
 $(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "No Python 3.14 or newer found; name one: make PYTHON=/path/to/python3" >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "No Python 3.15 or newer found; name one: make PYTHON=/path/to/python3" >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
 $(RUNTIME): requirements.txt deploy/requirements-build.txt pyproject.toml | $(BIN)/python

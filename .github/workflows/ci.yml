@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     # The tests change users and mount file systems, so they run as root, in a container of their own.
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v4

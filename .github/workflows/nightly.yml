@@ -29,7 +29,7 @@ jobs:
             packages: tests/deploy/packages.txt
     # The tests change users and mount file systems, so they run as root, in a container of their own.
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4

@@ -132,7 +132,7 @@ def uv_project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("uv")
     (project := folder / "application").mkdir()
     (settings,) = re.findall(r"(?ms)^```toml\n(.*?)^```", PAGE)
-    table = '[project]\nname = "application"\nversion = "1"\nrequires-python = ">=3.14"\n'
+    table = '[project]\nname = "application"\nversion = "1"\nrequires-python = ">=3.15"\n'
     (project / "pyproject.toml").write_text(table + settings)
     for source, flags in (("its git address", ()), ("git", ("--dev",))):
         requirement = re.search(rf'\| {source} \| `pip install "(.*)"`', PAGE)[1]

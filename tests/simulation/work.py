@@ -56,7 +56,7 @@ from garbagetruck.storage.memory import MemoryStorage, Vault
 from tests.support import file_roots
 
 RECORD = Path(__file__).with_name("work.json")
-COUNTS_INSTRUCTIONS = sys.version_info[:2] == (3, 14)
+COUNTS_INSTRUCTIONS = sys.version_info[:2] == (3, 15)
 """Each version of Python has other instructions. Its calls are nearly the same: asyncio's turns differ."""
 REPEATS, TOGETHER = 16, 64
 WINDOW_S, APART_S = 6, 0.05
@@ -408,7 +408,7 @@ def main(argument=""):
         return
     text = as_json(NAMES)
     if argument:
-        assert COUNTS_INSTRUCTIONS, "the record is made with Python 3.14"
+        assert COUNTS_INSTRUCTIONS, "the record is made with Python 3.15"
         RECORD.write_text(f"{text}\n")
     print(text)
 
