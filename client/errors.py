@@ -14,7 +14,6 @@ the class of its gRPC status code, so it is never treated as less serious. This 
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self
 
 from garbagetruck.base.printing import printable, without_tickets
@@ -51,7 +50,7 @@ class GarbageTruckError(Exception):
         message: str,
         *,
         reason: str = "",
-        metadata: Mapping[str, str] = MappingProxyType({}),
+        metadata: Mapping[str, str] = frozendict(),
         retry_after_s: float | None = None,
         violations: tuple[FieldViolation, ...] = (),
     ) -> None:
@@ -365,7 +364,7 @@ def invalid(field: str, problem: str) -> InvalidArgument:
     return InvalidArgument(message, violations=(FieldViolation(field, message),))
 
 
-BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
+BY_REASON: Mapping[str, type[GarbageTruckError]] = frozendict(
     {
         "NOT_LEADER": Unavailable,
         "NO_LEADER": Unavailable,
@@ -442,7 +441,7 @@ _REASON_OF = {kind: reason for reason, kind in BY_REASON.items() if kind not in 
 `Unavailable` and `PreconditionFailed` have no default, because many reasons map to each of them.
 """
 
-BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
+BY_CODE: Mapping[str, type[GarbageTruckError]] = frozendict(
     {
         "INVALID_ARGUMENT": InvalidArgument,
         "DEADLINE_EXCEEDED": DeadlineExceeded,

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
 
-_ABSENT = object()
+_ABSENT = sentinel("_ABSENT")
 PACKAGE = "garbagetruck."
 
 

@@ -4,12 +4,11 @@
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from garbagetruck.chaos.mutants import cluster, erasures, programs, raft, workers
 from garbagetruck.chaos.mutants.mutant import Mutant
 
-MUTANTS: Mapping[str, Mutant] = MappingProxyType(
+MUTANTS: Mapping[str, Mutant] = frozendict(
     {
         each.name: each
         for module in (cluster, raft, programs, workers, erasures)

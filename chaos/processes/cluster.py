@@ -13,7 +13,6 @@ import signal
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Self
 
 import grpc.aio
@@ -156,7 +155,7 @@ class Cluster:
         feature_level: int | None = None,
         postgres: bool = False,
         enforce: bool = False,
-        settings: Settings = MappingProxyType({}),
+        settings: Settings = frozendict(),
     ) -> None:
         """Store the cluster's parameters without starting anything.
 

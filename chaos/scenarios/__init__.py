@@ -1,7 +1,6 @@
 """All scenarios, as `garbagetruck chaos list` prints them."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from garbagetruck.chaos.scenarios import (
     access,
@@ -47,6 +46,6 @@ _MODULES = (
     access,
     soak,
 )
-SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
+SCENARIOS: Mapping[str, Scenario] = frozendict(
     {each.name: each for module in _MODULES for each in vars(module).values() if isinstance(each, Scenario)}
 )

@@ -10,9 +10,9 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from os import setxattr
 from pathlib import Path
 
-from garbagetruck.base.xattrs import setxattr
 from garbagetruck.chaos.history import NEVER_NS, Gone, History, Left, Written
 
 SCAN_INTERVAL_S = 0.05

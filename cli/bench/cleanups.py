@@ -10,8 +10,8 @@ import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.cli.bench import minio
 from garbagetruck.cli.bench.load import (
     BenchError,

@@ -16,9 +16,9 @@ import subprocess
 import time
 from collections import Counter
 from http import HTTPStatus
+from itertools import batched
 from pathlib import Path
 
-from garbagetruck.base.batching import batched
 from garbagetruck.chaos.processes.lifetime import wrap_command_to_die_with_parent
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.cluster.local.ports import free_base_port

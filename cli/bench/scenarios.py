@@ -7,12 +7,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import batched
 from typing import Any, Protocol
 
 import grpc.aio
 
 import garbagetruck
-from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench import cleanups, keeps, lifecycle, temporary, workers
 from garbagetruck.cli.bench.blocks import on_cluster

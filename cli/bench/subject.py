@@ -21,12 +21,12 @@ import tomllib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import batched
 from pathlib import Path
 
 import grpc.aio
 
 from garbagetruck.base import children
-from garbagetruck.base.batching import batched
 from garbagetruck.base.units import KIB
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG

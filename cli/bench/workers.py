@@ -13,12 +13,12 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from itertools import batched
 from pathlib import Path
 
 import grpc.aio
 
 import garbagetruck
-from garbagetruck.base.batching import batched
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, fail_after, milliseconds, run_in_background

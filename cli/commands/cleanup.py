@@ -9,12 +9,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Annotated, Any, NoReturn
 
 import typer
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.kinds import LeaseKind

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import batched
 from typing import Annotated, Any
 
 import typer
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted

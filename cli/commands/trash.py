@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import batched
 from typing import Annotated
 
 import typer
 
 from garbagetruck.base import pods
-from garbagetruck.base.batching import batched
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted

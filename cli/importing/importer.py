@@ -18,8 +18,8 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind, kind_after_renewal
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from garbagetruck.base.object_stores import OBJECT_STORES
@@ -37,7 +36,7 @@ class Row(NamedTuple):
     size: int | None = None
     modified_s: float | None = None
     """The modification time as a Unix timestamp, or None if the listing has no time or an ambiguous one."""
-    fields: Mapping[str, str] = MappingProxyType({})
+    fields: Mapping[str, str] = frozendict()
     """The values of all columns, keyed by the column's title in lower case."""
     column: str = ""
     """The title or number of the column that the name is from."""

@@ -10,7 +10,6 @@ empty listing.
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from types import MappingProxyType
 from typing import NoReturn
 from urllib.parse import unquote
 
@@ -53,7 +52,7 @@ class Bucket:
         self.endpoint = client.endpoint
         self.service = client.service
         """The server or account as targets name it, or "" if the scan cannot tell."""
-        self.fields: Mapping[str, str] = MappingProxyType({BUCKET: name, self.store.bucket_word: name})
+        self.fields: Mapping[str, str] = frozendict({BUCKET: name, self.store.bucket_word: name})
         """The columns that every row has, for templates."""
 
     def rows(self) -> Iterator[Row]:

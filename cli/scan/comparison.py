@@ -19,9 +19,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import batched, chain, islice
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.object_stores import find_url_of_target
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.arguments.host_root import Hosting

@@ -3,7 +3,6 @@
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from types import MappingProxyType
 from typing import NamedTuple, override
 
 from garbagetruck.cli.listings import Row
@@ -40,7 +39,7 @@ class Store:
     """The most names to pass to one call of `fetch_change_times`."""
     host = ""
     """The host id of the worker's root that contains the store, or "" if the store is not in such a root."""
-    fields: Mapping[str, str] = MappingProxyType({})
+    fields: Mapping[str, str] = frozendict()
     """The columns that all rows have in common, such as their bucket. They also apply to references that lack them."""
 
     def rows(self) -> Iterator[Row | Skipped]:

@@ -12,8 +12,8 @@ There are two cases:
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP
 from garbagetruck.cli.arguments.cleanups import get_record_cleanups

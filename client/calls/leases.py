@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
+from itertools import batched
 from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S

@@ -15,10 +15,9 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Any, Literal, final, override
 
-NOTHING: Mapping[str, str] = MappingProxyType({})
+NOTHING: Mapping[str, str] = frozendict()
 """An immutable empty mapping, the default for `labels` arguments."""
 
 
@@ -41,7 +40,7 @@ class Cleanup:
     def __init__(self, handler: str, /, **parameters: str | os.PathLike[str]) -> None:
         texts = {key: os.fspath(each) if hasattr(each, "__fspath__") else each for key, each in parameters.items()}
         object.__setattr__(self, "handler", handler)
-        object.__setattr__(self, "parameters", MappingProxyType(texts))
+        object.__setattr__(self, "parameters", frozendict(texts))
 
     @override
     def __hash__(self) -> int:

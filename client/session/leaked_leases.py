@@ -9,8 +9,8 @@
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls
 from garbagetruck.client.connection import parse_batch_item_errors
 from garbagetruck.client.connection.caller import Caller

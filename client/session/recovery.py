@@ -16,9 +16,8 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import compress
+from itertools import batched, compress
 
-from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources

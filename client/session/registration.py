@@ -19,8 +19,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.keeps import Kept
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, build_acquire_item
 from garbagetruck.client.calls.services import Sessions

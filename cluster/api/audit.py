@@ -28,7 +28,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.v1.erasure_pb2 import Thing
 from garbagetruck.v1.lease_pb2 import AcquireRequest, BatchAcquireRequest
 
-CANCELLED = object()
+CANCELLED = sentinel("CANCELLED")
 """The placeholder result of a call that was cancelled before it had a response. The call may have taken effect."""
 ITEMS_MAX = 10
 """The most items of a list that are logged."""

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
+from itertools import batched
 
 from msgspec.structs import replace
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
@@ -40,7 +39,7 @@ from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome,
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})
-VERDICTS: Mapping[int, OperatorVerdict] = MappingProxyType(
+VERDICTS: Mapping[int, OperatorVerdict] = frozendict(
     {
         cleanup_pb2.VERDICT_RETRY: OperatorVerdict.RETRY,
         cleanup_pb2.VERDICT_DONE: OperatorVerdict.DONE,

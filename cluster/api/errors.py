@@ -13,7 +13,6 @@ Invariants:
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from google.protobuf.duration_pb2 import Duration
@@ -71,7 +70,7 @@ INTERNAL = ErrorCode(StatusCode.INTERNAL, "INTERNAL")
 Clients see it only if there is a bug.
 """
 
-REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
+REFUSALS: Mapping[Reason, ErrorCode] = frozendict(
     {
         Reason.INVALID_ARGUMENT: ErrorCode(StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"),
         Reason.STALE_EPOCH: ErrorCode(StatusCode.UNAVAILABLE, "NOT_LEADER"),
@@ -121,7 +120,7 @@ REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
     }
 )
 
-OPERATING_ERRORS: Mapping[type[OperatingError], ErrorCode] = MappingProxyType(
+OPERATING_ERRORS: Mapping[type[OperatingError], ErrorCode] = frozendict(
     {
         OperatingError: INTERNAL,
         NoLeader: ErrorCode(StatusCode.UNAVAILABLE, "NO_LEADER"),
@@ -147,7 +146,7 @@ OPERATING_ERRORS: Mapping[type[OperatingError], ErrorCode] = MappingProxyType(
 OUTCOME_UNKNOWN_REPEATABLE = ErrorCode(StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
 """The code for `OutcomeUnknown` if the call is safe to retry, because it has a `request_id` or is idempotent."""
 
-API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
+API_ERRORS: Mapping[str, StatusCode] = frozendict(
     {
         "INVALID_ARGUMENT": StatusCode.INVALID_ARGUMENT,
         "UNKNOWN_HANDLER": StatusCode.INVALID_ARGUMENT,

@@ -12,7 +12,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sized
 from itertools import islice
-from types import MappingProxyType
 from typing import Any, NamedTuple, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -27,7 +26,7 @@ REQUEST_ID_BYTES_MAX = 128
 
 The state machine has a higher limit, because the items of a batch request have longer ids.
 """
-BYTES_MAX: Mapping[str, int] = MappingProxyType(
+BYTES_MAX: Mapping[str, int] = frozendict(
     {
         "namespace": validation.NAMESPACE_BYTES_MAX,
         "request_id": REQUEST_ID_BYTES_MAX,
@@ -54,7 +53,7 @@ LABELS = "labels"
 NAMESPACE = "namespace"
 ITEMS_MAX = validation.ITEMS_PER_OPERATION_MAX
 """The most items in any list or map of a request, at any depth."""
-COUNTS_MAX: Mapping[str, int] = MappingProxyType(
+COUNTS_MAX: Mapping[str, int] = frozendict(
     {LABELS: validation.LABELS_MAX, "parameters": validation.PARAMETERS_MAX, "cleanups": validation.CLEANUPS_MAX}
 )
 """The lists and maps that have a lower limit than `ITEMS_MAX`, by field name."""

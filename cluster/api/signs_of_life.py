@@ -11,12 +11,12 @@ Invariants:
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import batched
 from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
-from garbagetruck.base.batching import batched
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway

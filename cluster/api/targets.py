@@ -12,8 +12,8 @@ Invariants:
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.cluster.api import access, errors, pages, rows
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError

@@ -10,7 +10,6 @@ This module does not deal with running attempts, or with proposing the operation
 import math
 from collections.abc import Mapping
 from functools import partial
-from types import MappingProxyType
 from typing import TypeGuard
 
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from garbagetruck.cluster.machine.records.operations import KeepCleanup, Postpon
 
 AGAIN_MS_MAX = 1 << 53
 """The longest retry delay that a report can carry. The state machine applies a much lower limit."""
-_BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
+_BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = frozendict(
     {
         ReportResult.ALREADY_GONE: ReportResult.DONE,
         ReportResult.GOES_ON: ReportResult.NOT_ATTEMPTED,

@@ -21,12 +21,11 @@ A restore is pure and deterministic. It is not an operation in the log: it happe
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import batched, chain
 
 from isal import isal_zlib
 from msgspec.structs import replace
 
-from garbagetruck.base.batching import batched
 from garbagetruck.cluster.machine import cleaning, holders, lost_writes, migrations, snapshots
 from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.machine import Machine

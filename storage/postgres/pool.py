@@ -26,7 +26,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 from urllib.parse import urlencode
 
@@ -40,7 +39,7 @@ from garbagetruck.storage.postgres.advice import advise_on_certificate, advise_o
 CLOSE_TIMEOUT_S = 2.0
 STATEMENT_CACHE_SIZE = 100
 """The size of the prepared-statement cache of a direct connection. A cache miss costs one more round trip."""
-KEEPALIVE_SETTINGS: Mapping[str, str] = MappingProxyType(
+KEEPALIVE_SETTINGS: Mapping[str, str] = frozendict(
     {"tcp_keepalives_idle": "5", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
 )
 """TCP keepalive settings that let the server detect a dead client after 20 seconds.

@@ -15,7 +15,6 @@ WITH_A_FALLBACK = {
     },
     "cluster/raft/disk.py": {"os.RWF_DSYNC", "os.pwritev"},
     "garbagetruck/base/reading.py": {"os.memfd_create"},
-    "garbagetruck/base/xattrs.py": {"os.getxattr", "os.listxattr", "os.setxattr"},
 }
 
 

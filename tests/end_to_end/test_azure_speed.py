@@ -10,6 +10,7 @@ import asyncio
 import os
 import time
 from contextlib import asynccontextmanager
+from itertools import batched
 
 import aiohttp
 import pytest
@@ -17,7 +18,6 @@ from azure.storage.blob import ContainerClient, generate_container_sas
 
 import garbagetruck
 from garbagetruck import Cleanup, LeaseRequest
-from garbagetruck.base.batching import batched
 from garbagetruck.client import CleanupSettings
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from tests.cluster_fixtures.local import steady_cluster

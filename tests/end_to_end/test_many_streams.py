@@ -6,12 +6,12 @@ import os
 import sys
 import time
 from contextlib import asynccontextmanager
+from itertools import batched
 
 import psutil
 import pytest
 from grpc import aio
 
-from garbagetruck.base.batching import batched
 from garbagetruck.client.session.stream import NO_ROOM_S
 from garbagetruck.v1 import lease_pb2, lease_pb2_grpc, session_pb2, session_pb2_grpc
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node

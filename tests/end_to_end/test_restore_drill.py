@@ -6,10 +6,10 @@ The operator types what the manual or the product prints. The checker judges by 
 import re
 import time
 from contextlib import ExitStack
+from itertools import batched
 
 import pytest
 
-from garbagetruck.base.batching import batched
 from tests.cluster_fixtures.pages import ROOT, blocks
 from tests.end_to_end.drill.checker import Checker
 from tests.end_to_end.drill.production import (

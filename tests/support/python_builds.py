@@ -7,7 +7,6 @@ OPTIONAL_NAMES = {
         "MFD_.*|memfd_create|EFD_.*|eventfd.*|TFD_.*|timerfd_.*",
         "P_PIDFD|pidfd_open|CLONE_.*|setns|unshare",
         "GRND_.*|getrandom",
-        "XATTR_.*|.*xattr",
         "SCHED_.*|sched_.etscheduler|sched_.*param",
     ],
     "fcntl": ["F_OFD_.*|F_.*SEAL.*|F_.ETPIPE_SZ|FICLONE.*"],

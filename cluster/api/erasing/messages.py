@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from types import MappingProxyType
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import rows, translate
@@ -22,7 +21,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.operations import EraseResource
 from garbagetruck.v1 import erasure_pb2, resource_pb2
 
-STATES: Mapping[ErasureEnd, erasure_pb2.ErasureState.ValueType] = MappingProxyType(
+STATES: Mapping[ErasureEnd, erasure_pb2.ErasureState.ValueType] = frozendict(
     {
         ErasureEnd.ERASED: erasure_pb2.ERASURE_STATE_ERASED,
         ErasureEnd.CANCELLED: erasure_pb2.ERASURE_STATE_CANCELLED,

@@ -15,10 +15,10 @@ Invariants:
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import batched
 
 import structlog
 
-from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry

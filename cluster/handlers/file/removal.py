@@ -47,6 +47,7 @@ import hashlib
 import os
 import stat
 from dataclasses import replace
+from os import getxattr, listxattr
 from pathlib import Path
 from typing import NoReturn
 
@@ -54,7 +55,6 @@ from garbagetruck.base.commands import PROGRAM, format_inline
 from garbagetruck.base.mounts import find_mount_of
 from garbagetruck.base.nfs import is_nfs, refresh_cached_name
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.base.xattrs import getxattr, listxattr
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, build_identity_changed_error
 from garbagetruck.cluster.handlers.file.fence import (
     Fence,

@@ -16,8 +16,8 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 
-from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.s3.batch_requests import OBJECTS_MAX, BatchRequests, can_delete_in_batch

@@ -18,7 +18,6 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
-from types import MappingProxyType
 
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.cluster.handlers import CONTROL
@@ -49,7 +48,7 @@ class ParameterKind(enum.StrEnum):
 
 Convert = Callable[[str], object]
 
-ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = MappingProxyType(
+ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = frozendict(
     {
         # `bpchar` (which ignores trailing spaces) and `name` (which truncates) are excluded, because two different
         # values could then match the same row.
@@ -63,7 +62,7 @@ ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = MappingProxyType(
 )
 """For each parameter type, the PostgreSQL types that it can be bound to, and the converter for each."""
 
-BUILT_IN: Mapping[str, Mapping[str, Convert]] = MappingProxyType(
+BUILT_IN: Mapping[str, Mapping[str, Convert]] = frozendict(
     {
         # Fencing tokens go up to 2^53, so `int4` is too small.
         "fencing_token": {"int8": int, "numeric": decimal.Decimal},

@@ -16,7 +16,6 @@ Feature levels are independent of software version numbers.
 
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from types import MappingProxyType
 from typing import Self, overload
 
 from garbagetruck.cluster.machine.records import forms
@@ -33,7 +32,7 @@ from garbagetruck.cluster.machine.records.operations import (
 )
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 
-NAMES: Mapping[int, str] = MappingProxyType(
+NAMES: Mapping[int, str] = frozendict(
     {
         1: "leases, sessions and cleanups",
         2: "membership changes, digest checkpoints and restores",
