@@ -151,7 +151,7 @@ __all__ = [
     "use",
 ]
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
 

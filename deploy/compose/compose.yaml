@@ -4,7 +4,7 @@
 name: garbagetruck
 
 x-node: &node
-  image: garbagetruck:0.8.0
+  image: garbagetruck:0.9.0
   pull_policy: never # you build it: docs/operations/deploy/image.md
   command: [serve]
   restart: unless-stopped

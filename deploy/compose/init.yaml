@@ -2,7 +2,7 @@
 name: garbagetruck
 
 x-node: &node
-  image: garbagetruck:0.8.0
+  image: garbagetruck:0.9.0
   pull_policy: never # you build it: docs/operations/deploy/image.md
   command: [serve]
   user: ${OWNER:?the user and group that own the folder truck, as in 1000:1000}

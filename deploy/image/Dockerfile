@@ -16,7 +16,7 @@ RUN /opt/build/bin/hatchling build --target wheel --directory /wheel \
 
 FROM python:3.15-slim-bookworm
 LABEL org.opencontainers.image.title="GarbageTruck" \
-    org.opencontainers.image.version="0.8.0" \
+    org.opencontainers.image.version="0.9.0" \
     org.opencontainers.image.licenses="Apache-2.0"
 # Group 0 is that of a user whom the platform assigns, as OpenShift does.
 RUN useradd --uid 10001 --user-group --home-dir /var/lib/garbagetruck --shell /usr/sbin/nologin garbagetruck \

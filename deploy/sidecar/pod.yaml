@@ -14,7 +14,7 @@ spec:
   initContainers:
     - name: lease
       restartPolicy: Always # starts before the program, and stops after it
-      image: registry.example.com/garbagetruck:0.8.0
+      image: registry.example.com/garbagetruck:0.9.0
       args:
         - lease
         - exec

@@ -23,7 +23,7 @@ spec:
       initContainers:
         # Kubernetes creates a missing folder for root. This gives it to the user above, but only while it is empty.
         - name: prepare
-          image: registry.example.com/garbagetruck:0.8.0
+          image: registry.example.com/garbagetruck:0.9.0
           command: [python3, -I, -m, garbagetruck.cli.processes.worker_pod, give, /var/scratch, "1000:1000"]
           resources:
             requests: { cpu: 10m, memory: 96Mi }
@@ -38,7 +38,7 @@ spec:
             - { name: scratch, mountPath: /var/scratch }
       containers:
         - name: worker
-          image: registry.example.com/garbagetruck:0.8.0
+          image: registry.example.com/garbagetruck:0.9.0
           # A folder that has no host id gets one that begins with the node's name. Then the worker starts.
           command:
             - sh

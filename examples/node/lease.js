@@ -3,7 +3,7 @@
 // Start `garbagetruck up` in another terminal. Then, in this folder or a copy of it:
 //
 //   CLIENT=$(garbagetruck docs client/node --path) && npm pack "$CLIENT"
-//   npm install ./garbagetruck-cluster-0.8.0.tgz
+//   npm install ./garbagetruck-cluster-0.9.0.tgz
 //   node lease.js
 //
 // For another cluster, set GARBAGETRUCK_ENDPOINTS, GARBAGETRUCK_TLS_AUTHORITY and GARBAGETRUCK_TOKEN_FILE.

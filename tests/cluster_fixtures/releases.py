@@ -24,6 +24,7 @@ RELEASES = {
     "f422cee9": Release("0.5.0", 10),
     "5cb3d20d": Release("0.6.0", 11),
     "bae022cc": Release("0.7.0", 12),
+    "6e869917": Release("0.8.0", 13),
 }
 *_, NEWEST = RELEASES
 

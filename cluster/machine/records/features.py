@@ -54,6 +54,7 @@ NAMES: Mapping[int, str] = frozendict(
         " absent worker hosts, and detecting roots that an earlier cluster has used",
         13: "rows that hold files, brakes that hold whatever lost a renewed lease, comebacks after the close of a"
         " silent session, and handlers' notes on every finished cleanup",
+        14: "the rules of version 0.9",
     }
 )
 """A human-readable summary of what each feature level added."""

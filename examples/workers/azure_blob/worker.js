@@ -6,7 +6,7 @@
 // In this folder or a copy of it:
 //
 //   CLIENT=$(garbagetruck docs client/node --path) && npm pack "$CLIENT"
-//   npm install ./garbagetruck-cluster-0.8.0.tgz
+//   npm install ./garbagetruck-cluster-0.9.0.tgz
 //   AZURE_STORAGE_CONNECTION_STRING=… node worker.js CONTAINER
 //
 // A lease names its blob with `--cleanup blobs:path=NAME`. The worker finds the cluster as the command line does, by
