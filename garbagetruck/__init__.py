@@ -37,7 +37,7 @@ Example:
 
 from importlib import import_module
 
-from garbagetruck import moved  # noqa: F401  # importing this module keeps old import paths working
+from garbagetruck import installation  # noqa: F401  # importing this module checks the installation
 
 # This is not imported from `typing`, which would take a fifth of the run time of `garbagetruck --help`. Without the
 # annotation, editors that use Jedi would treat the imports below as dead code, and show no help for any of these names.

@@ -8,7 +8,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-SHARED = ("__init__.py", "base", "moved.py", "py.typed")
+SHARED = ("__init__.py", "base", "installation.py", "py.typed")
 
 
 class ClientFiles(BuildHookInterface):  # type: ignore[type-arg]  # its parameters differ between versions
