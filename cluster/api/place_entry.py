@@ -15,13 +15,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
-from garbagetruck.cluster.machine.records import CleanupSpec, MemberRole, Resource
-from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records import CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 
@@ -41,7 +39,7 @@ async def find_refusals(call: Call, operations: Sequence[AcquireLease]) -> dict[
     while True:
         refusals = _list_refusals(call, operations)
         lacks_record = any(each.reason is Reason.FEATURE_NOT_ENABLED for each in refusals.values())
-        if not (lacks_record and call.node.machine.features.references and loop.time() < until_s):
+        if not lacks_record or loop.time() >= until_s:
             return refusals
         await asyncio.sleep(POLL_S)
 
@@ -66,7 +64,7 @@ def _check_acquire(call: Call, operation: AcquireLease) -> Refused | None:
             return Refused(Reason.INVALID_ARGUMENT, f"{field}: {describe_folder(place)}; {FOLDER_REMEDY}", field)
         place = references.find_place_of(cleanup.target)
         if place is not None and not place.is_recorded:
-            return Refused(Reason.FEATURE_NOT_ENABLED, _describe_missing_record(call, place), field)
+            return Refused(Reason.FEATURE_NOT_ENABLED, _describe_missing_record(place), field)
     return None
 
 
@@ -79,10 +77,6 @@ def _list_new_cleanups(call: Call, operation: AcquireLease) -> list[CleanupSpec]
     return [each for each in (operation.cleanup, *operation.later) if each.target not in present]
 
 
-def _describe_missing_record(call: Call, place: PlaceFacts) -> str:
-    machine = call.node.machine
+def _describe_missing_record(place: PlaceFacts) -> str:
     problem = f"no new file can be leased in {place.location} until the cluster has recorded that rows hold its files"
-    if machine.features.references:
-        return f"{problem}; try again, and if this lasts, `garbagetruck status` says why"
-    voters = [each for each in machine.members() if each.role is not MemberRole.LEARNER]
-    return f"{problem}, which needs feature level {Features.references.level}; {format_feature_level_advice(voters)}"
+    return f"{problem}; try again, and if this lasts, `garbagetruck status` says why"

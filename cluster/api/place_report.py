@@ -17,10 +17,8 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.api.stopgaps import describe_risks
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, RecordedPlace
-from garbagetruck.cluster.machine.records.features import Features, format_members_behind, members_below_level
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
@@ -83,7 +81,6 @@ class PlaceReport:
         self, machine: Machine, members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str
     ) -> None:
         self._machine = machine
-        self._members = members
         self._leader_id = leader_id
         self._recorded = {_identify(each): each for each in machine.recorded_places()}
         self._declared = {
@@ -251,13 +248,7 @@ class PlaceReport:
         unrecorded = {_identify(each): each for each in self._everywhere if _identify(each) not in self._recorded}
         for place in (each for each in unrecorded.values() if each.target):
             text = f"cleanups wait in {_name_place(place)}, because the cluster has not recorded it yet"
-            if behind := members_below_level(self._members, Features.references.level):
-                text += f": {format_members_behind(behind, self._machine.feature_level)}; upgrade every member"
-                declaring = [
-                    node_id for node_id, own in self._declared.items() if _identify(place) in map(_identify, own)
-                ]
-                text += f"; {describe_risks(self._machine, declaring)}"
-            elif other := next((each for each in self._recorded.values() if each.target == place.target), None):
+            if other := next((each for each in self._recorded.values() if each.target == place.target), None):
                 if (removal := self._find_removal(other)) and removal.renamed:
                     continue  # That place's own problem says the same, with the remedy.
                 text += f": it is still recorded for {_label(other)}; {SAME_TABLES}"

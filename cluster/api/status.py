@@ -15,7 +15,6 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
 from garbagetruck.cluster.api.place_report import PlaceReport
 from garbagetruck.cluster.api.restarts import restart_warnings
-from garbagetruck.cluster.api.stopgaps import list_leftovers, withhold_resumes
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
@@ -58,8 +57,6 @@ def cluster_status(
     warnings.extend(disabled)
     of_places = PlaceReport(view.machine, members, statuses, header.leader_id).list_problems()
     warnings.extend(each.to_warning() for each in of_places if each.is_fault)
-    leftovers = list_leftovers(view.machine, members, statuses)
-    warnings.extend(each.description for each in leftovers)
     warnings.extend(access_warnings(statuses.values()))
     warnings.extend(feature_level_warnings(members, view.machine.feature_level))
     differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
@@ -80,9 +77,8 @@ def cluster_status(
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
     add_counts_and_limits(status, view.machine, view.clock_ms)
-    for_places = [*(each.to_notice() for each in of_places if each.holds_back), *leftovers]
+    for_places = [each.to_notice() for each in of_places if each.holds_back]
     add_notices(status.cleanup, view, statuses.get(header.leader_id), report, for_places, call.rights.effective_grant)
-    withhold_resumes(status.cleanup.held_back, view.machine, statuses)
     status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
     removed = (each for each in view.machine.removed_bytes_by_handler() if call.rights.may_see(each.namespace))
     add_removed_bytes(status.cleanup, removed)

@@ -252,7 +252,6 @@ class NodeParts:
             leads=lambda: core.leadership.leading,
             has_caught_up=lambda: core.enrolment.registered,
             run_blocking=world.threads.run_blocking,
-            draw_id=make_id_generator(world.random),
         )
         self.memory = MemoryAlarm(
             world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory_alarm

@@ -125,9 +125,9 @@ class Places:
 
     def list_all(self) -> tuple[Place, ...]:
         """Return every place. This is fast unless something has changed."""
-        sources = (self._machine.features.references, self._machine.recorded_places())
-        if sources != self._built_from:
-            self._built_from = sources
+        recorded = self._machine.recorded_places()
+        if recorded != self._built_from:
+            self._built_from = recorded
             self._places = self._build_places()
         return self._places
 
@@ -200,8 +200,6 @@ class Places:
         """Return why this node cannot clean in a place that it has located or that is recorded, or ""."""
         if conflict := _describe_conflict(place, [each for each in places if each is not place]):
             return conflict
-        if not self._machine.features.references:
-            return "rows can hold files only when every member is upgraded; finish the upgrade"
         if place.recorded is None:
             return "the cluster has not recorded the place yet"
         if reason := self._registry.disabled.get(place.handler):

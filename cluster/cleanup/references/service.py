@@ -19,18 +19,21 @@ from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles
 from garbagetruck.cluster.cleanup.references.handover import Handover
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, list_declarations
-from garbagetruck.cluster.cleanup.references.recording import Holds, record_place
 from garbagetruck.cluster.cleanup.references.watch import REVIEW_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Gateway
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.references import Review, RowDatabase, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.records.operations import RecordPlace
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.cluster.replication.applier import ApplyListener
 
 LOOK_EVERY_S = 0.25
 """How often a node looks, in its own memory, whether it has something to do for a place."""
+SUBMIT_TIMEOUT_S = 5.0
 TRACE_EVERY_S = 2.0
 REVIEW_EVERY_S = 2.0
 """The least time between two reviews of a place's database."""
@@ -62,7 +65,6 @@ class NodeReferences(ApplyListener):
         leads: Callable[[], bool],
         has_caught_up: Callable[[], bool],
         run_blocking: RunBlocking,
-        draw_id: Callable[[], str],
     ) -> None:
         self._watches = watches
         self._places = watches.places
@@ -73,7 +75,6 @@ class NodeReferences(ApplyListener):
         self._leads = leads
         self._has_caught_up = has_caught_up
         self._run_blocking = run_blocking
-        self._draw_id = draw_id
         self._handovers: dict[PlaceKey, Handover] = {}
 
     @override
@@ -202,12 +203,10 @@ class NodeReferences(ApplyListener):
         return [(each.handler, each.name) for each, _ in list_declarations(self._registry.handlers)]
 
     async def _serve(self, key: PlaceKey) -> None:
-        holds = Holds(key, places=self._places, machine=self._machine, gateway=self._gateway, draw_id=self._draw_id)
         async with asyncio.TaskGroup() as group:
             _ = group.create_task(self._follow_links_forever(key))
             while not self._has_caught_up():  # noqa: ASYNC110 - nothing signals it
                 await asyncio.sleep(LOOK_EVERY_S / 10)
-            _ = group.create_task(holds.run())
             _ = group.create_task(self._record_forever(key))
             _ = group.create_task(self._review_forever(key))
 
@@ -230,14 +229,14 @@ class NodeReferences(ApplyListener):
     async def _record(self, key: PlaceKey) -> None:
         """Have the place recorded, if that is needed and its target is certain."""
         place = self._places.find_declared(key)
-        if place is None or place.site is None or not self._machine.features.references:
+        if place is None or place.site is None:
             return
         if place.site.handler in self._registry.disabled:
             return  # its store may have moved, which decides how the target is spelled
         is_new = self._places.find_record(place.target) is None
         has_moved = place.recorded is not None and place.recorded.location != place.location
         if is_new or (has_moved and self._leads()):
-            await record_place(place, self._gateway)
+            await _record_place(place, self._gateway)
 
     async def _review_forever(self, key: PlaceKey) -> None:
         loop = asyncio.get_running_loop()
@@ -330,6 +329,15 @@ class NodeReferences(ApplyListener):
         """Make the entries and tombstones of a declaration older. Raises `RowsUnavailable`."""
         with _as_unavailable(handler):
             await call_database(self._get_database((handler, name)).age(by_ms), REVIEW_S_MAX)
+
+
+async def _record_place(place: Place, gateway: Gateway) -> None:
+    """Try once to have the place recorded."""
+    operation = RecordPlace(place.target, place.handler, place.name, place.location)
+    with contextlib.suppress(OperatingError):
+        (outcome,) = await gateway.submit((operation,), timeout_s=SUBMIT_TIMEOUT_S)
+        if not isinstance(outcome, Refused):
+            _log.info("place_recorded", place=place.label, location=place.location)
 
 
 def _note_handover_problem(watch: Watch, reason: str) -> None:

@@ -21,7 +21,7 @@ from tests.unit.api.declared import (
     declare,
     seeing,
 )
-from tests.unit.api.stand import refusal, stand
+from tests.unit.api.stand import refusal
 
 
 @pytest.fixture
@@ -105,13 +105,12 @@ async def test_follower_with_another_declaration_holds_nothing_back_there(api, r
     assert not any("/photos/" in each.description for each in status.cleanup.held_back)
 
 
-async def test_unrecorded_place_names_the_members_that_are_behind():
-    async with stand(level=12) as api:
-        seeing(api, *[replace(PHOTOS, is_recorded=False)] * 3)
-        status = await status_of(api)
+async def test_unrecorded_place_is_told(api):
+    seeing(api, *[replace(PHOTOS, is_recorded=False)] * 3)
+    status = await status_of(api)
     (notice,) = status.cleanup.held_back
     assert (status.healthy, notice.kind) == (False, "place")
-    assert "n1, n2, n3 hold the cluster at feature level 12" in notice.description
+    assert "the cluster has not recorded it yet" in notice.description
 
 
 # -- handler approve ---------------------------------------------------------------------------------------------------

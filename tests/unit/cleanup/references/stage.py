@@ -193,7 +193,6 @@ class Stage(Leader):
             leads=lambda: self.leads,
             has_caught_up=lambda: True,
             run_blocking=run_blocking,
-            draw_id=self.draw_id,
         )
         self.executor = CleanupExecutor(
             node_id="n1",
