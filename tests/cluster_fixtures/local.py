@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType
 from typing import Self
 
 import aiohttp
@@ -52,17 +51,16 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
-from garbagetruck.cluster.node.local import supervisor
-from garbagetruck.cluster.node.local.layout import UpOptions
-from garbagetruck.cluster.node.local.supervisor import up
+from garbagetruck.cluster.local import supervisor
+from garbagetruck.cluster.local.layout import UpOptions
+from garbagetruck.cluster.local.supervisor import up
 if storage := json.loads(sys.argv[4]):
-    name = "database" if hasattr(supervisor, "database") else "set_up_postgres"  # the releases have the former
-    mock.patch.object(supervisor, name, lambda *_: nullcontext(storage)).start()
+    mock.patch.object(supervisor, "set_up_postgres", lambda *_: nullcontext(storage)).start()
 handlers = Path(sys.argv[5]) if sys.argv[5] else None
 options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
 sys.exit(up(options, new_cluster_id=sys.argv[6]))
 """
-"""It also runs on the code of releases, and so uses their import paths."""
+"""It also runs on the code of the last release."""
 
 
 @dataclass(slots=True)
@@ -145,15 +143,17 @@ class LocalCluster:
         *,
         nodes: int = 3,
         spare: int = 0,
-        environ: Mapping[str, str] = MappingProxyType({}),
+        environ: Mapping[str, str] = frozendict(),
         storage: Path | Mapping[str, str] | None = None,
         handlers: Path | None = None,
         cluster_id: str = "tests",
+        steady: bool = True,
     ) -> None:
         """`spare`: how many nodes may be added later. `environ` is added to that of the nodes.
         `storage`: a folder for their copies, or their table `[storage]`. `handlers`: a file with further handlers.
+        `steady`: the nodes get the timeouts of `STEADY`. A node that stays alone cannot be deposed, and gets none.
         """
-        self._environ = environ
+        self._environ = (STEADY if steady and nodes + spare > 1 else {}) | dict(environ)
         self._storage = {"kind": "directory", "folder": str(storage)} if isinstance(storage, Path) else storage
         self._handlers = handlers
         self._cluster_id = cluster_id
@@ -410,6 +410,6 @@ class LocalCluster:
 @contextmanager
 def steady_cluster(folder: Path, **options) -> Iterator[LocalCluster]:
     """Three nodes that each know all members, and whose leader stays on a busy machine."""
-    with LocalCluster(folder, environ=STEADY, **options) as cluster:
+    with LocalCluster(folder, **options) as cluster:
         asyncio.run(cluster.until_all_serve())
         yield cluster
