@@ -13,12 +13,11 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import AnyStr
 
 from garbagetruck.base.files import path_exists
 from garbagetruck.base.forking import grpc
-from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_first_line, read_pem
-from garbagetruck.base.variables import read_variable, unquote
+from garbagetruck.base.reading import FileError, read_first_line, read_pem
+from garbagetruck.base.variables import QUOTES, read_variable
 from garbagetruck.client.logs import get_client_logger
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # The prefix is not secret: every token starts with it.
@@ -61,7 +60,7 @@ class Credentials:
     def __init__(self, *, token: Token | None, tls: Tls | bool | None) -> None:
         if token is None:
             file = read_variable("GARBAGETRUCK_TOKEN_FILE")
-            token = Path(file) if file else read_variable("GARBAGETRUCK_TOKEN")
+            token = Path(file) if file else os.environ.get("GARBAGETRUCK_TOKEN", "")
         if tls is None:
             files = [read_variable(f"GARBAGETRUCK_TLS_{name}") or None for name in ("AUTHORITY", "CERTIFICATE", "KEY")]
             tls = Tls(*files) if any(files) else False
@@ -144,10 +143,11 @@ class Credentials:
             token = self._token.strip().partition("\n")[0].strip()
         else:
             token = _read_file("token file", read_first_line, self._token)
-        token = unquote(token)
+        may_be_secret = isinstance(self._token, str) or TOKEN_PREFIX in str(self._token)
+        file = "" if may_be_secret else f" in {self._token}"
+        if token.startswith(QUOTES):
+            raise ValueError(f"token: has quotes around it{file}; remove them")
         if not re.fullmatch(r"[!-~]{1,4096}", token):
-            may_be_secret = isinstance(self._token, str) or TOKEN_PREFIX in str(self._token)
-            file = "" if may_be_secret else f" in {self._token}"
             remedy = "use the first line that `garbagetruck access token` prints"
             raise ValueError(f"token: is empty or malformed{file}; {remedy}")
         self.metadata = (("authorization", f"Bearer {token}"),)
@@ -159,20 +159,17 @@ class Credentials:
         if pem == self._pem:
             return
         # The files are validated here: gRPC accepts any bytes, and then fails every connection without naming the file.
+        # OpenSSL opens each file itself, so it cannot validate a pipe that has been read.
+        regular = {name for name, path in files.items() if not path.is_fifo()}
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
-            if "authority" in files:
-                with provide_utf8_pem_file(files["authority"]) as authority:
-                    context.load_verify_locations(authority)
+            if "authority" in regular:
+                context.load_verify_locations(files["authority"])
         except OSError as error:
             raise ValueError(f"tls authority: {files['authority']} is not a certificate in PEM format") from error
         try:
-            if "key" in files:
-                with (
-                    provide_utf8_pem_file(files["certificate"]) as certificate,
-                    provide_utf8_pem_file(files["key"]) as key,
-                ):
-                    context.load_cert_chain(certificate, key, password=b"")
+            if {"certificate", "key"} <= regular:
+                context.load_cert_chain(files["certificate"], files["key"], password=b"")
         except OSError as error:
             raise ValueError(
                 f"tls: {files['certificate']} and {files['key']} are not a certificate and its key; "
@@ -181,7 +178,7 @@ class Credentials:
         self._pem = pem
 
 
-def _read_file[AnyStr: (bytes, str)](what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
+def _read_file[Content](what: str, read: Callable[[Path], Content], path: Path) -> Content:
     """Read a credentials file with `read`. Raises a `ValueError` whose message never contains a token."""
     try:
         return read(path)

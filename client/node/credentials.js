@@ -11,7 +11,6 @@ const { isDeepStrictEqual } = require("node:util");
 const { invalid } = require("./error");
 const { readText } = require("./files");
 const { adviseOnUnreadableFile, isInPod } = require("./pods");
-const { unquote } = require("./settings");
 
 const RELOAD_MS = 1000; // the files are read again before a call, at most this often
 const TOKEN_FILE_BYTES_MAX = 64 * 1024;
@@ -68,7 +67,8 @@ class Credentials {
     try {
       const given = this.#read("tokenFile", tokenFile, TOKEN_FILE_BYTES_MAX, "give the path of a token file") ?? token;
       if (!given) return;
-      const line = unquote(given.trim().split("\n")[0]);
+      const line = given.trim().split(/[\r\n]/)[0].trim();
+      if (/^["']/.test(line)) throw invalid("token", "has quotes around it; remove them");
       if (!/^[!-~]{1,4096}$/.test(line)) throw invalid("token", `is empty or malformed; ${TOKEN_REMEDY}`);
       [this.token, this.tokenProblem] = [line, undefined];
     } catch (error) {
@@ -86,7 +86,7 @@ class Credentials {
     if (!key !== !cert) throw invalid("tls", "a client certificate needs both certificate and key");
     try {
       if (ca) new X509Certificate(ca);
-      // The authority may be an intermediate one. Node.js before 20.18 ignores this option.
+      // The authority may be an intermediate one.
       this.context = tls && createSecureContext({ ca, key, cert, allowPartialTrustChain: Boolean(ca) });
     } catch (error) {
       throw invalid("tls", `${error.message}; give PEM files, and a certificate with its key, without a passphrase`);

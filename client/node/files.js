@@ -37,17 +37,17 @@ function readBytes(descriptor, bytesMax, waitsForPipe) {
   return Buffer.concat(chunks);
 }
 
-/** These files begin with an ASCII character, so a zero byte shows UTF-16 even without a byte order mark. */
 function decode(bytes) {
-  const isEven = bytes.length % 2 === 0;
-  if (isEven && (bytes[0] === 0xff || bytes[1] === 0)) return bytes.toString("utf16le");
-  if (isEven && (bytes[0] === 0xfe || bytes[0] === 0)) return bytes.swap16().toString("utf16le");
-  return bytes.toString("utf8");
+  if (bytes.includes(0)) throw new Error("is not UTF-8 text: it has NUL bytes, as UTF-16 has, so save it as UTF-8");
+  const text = new TextDecoder().decode(bytes); // this drops a leading byte order mark
+  // OpenSSL would skip the certificate that follows a mark, without an error.
+  if (text.includes("\ufeff")) throw new Error("has a byte order mark after its start, so remove that character");
+  return text;
 }
 
 /**
- * Returns UTF-8 or UTF-16 text without byte order marks, and with "\n" between lines. An error's message ends the
- * sentence "the file …". `waitsForPipe`: wait for a command that writes into a pipe, as in `<(command)`.
+ * Returns the text of a UTF-8 file. An error's message ends the sentence "the file …". `waitsForPipe`: wait for a
+ * command that writes into a pipe, as in `<(command)`.
  */
 function readText(file, bytesMax, { waitsForPipe = false } = {}) {
   const flags = fs.constants.O_RDONLY | fs.constants.O_NONBLOCK; // or a pipe without a writer would block for ever
@@ -58,7 +58,7 @@ function readText(file, bytesMax, { waitsForPipe = false } = {}) {
     throw Object.assign(new Error(PROBLEMS[code] ?? `cannot be read (${code})`), { code });
   }
   if (bytes.length > bytesMax) throw new Error(`is larger than ${bytesMax} bytes`);
-  const text = decode(bytes).replaceAll("\ufeff", "").replace(/\r\n?/g, "\n");
+  const text = decode(bytes);
   if (!text.trim()) throw new Error("is empty");
   return text;
 }

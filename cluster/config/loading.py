@@ -14,7 +14,7 @@ import difflib
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cache, partial
@@ -26,7 +26,7 @@ from garbagetruck.base import pods
 from garbagetruck.base.files import path_exists, path_is_file
 from garbagetruck.base.object_stores import OBJECT_STORES
 from garbagetruck.base.reading import FileError, read_secret, read_toml
-from garbagetruck.base.variables import describe_literal_extras, read_variable
+from garbagetruck.base.variables import VariableError, describe_surroundings, read_variable
 from garbagetruck.cluster.config.checks import Problem, SettingsError, find_conflicts, find_settings_warnings
 from garbagetruck.cluster.config.settings import NodeSettings, setting_key
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
@@ -136,9 +136,7 @@ def load_settings(
     if file is not None:
         for key, value in _flatten_to_dotted_keys(_read_file(file) if table is None else table, known):
             raw[key] = (value, Origin("file", str(file)))
-    for leaf in known.values():
-        if leaf.variable in environment:
-            raw[leaf.key] = (read_variable(leaf.variable, environment), Origin("environment", leaf.variable))
+    raw |= _read_variables(known.values(), environment)
     for key, text in (flags or {}).items():
         raw[key] = (text, Origin("flag", known[key].flag if key in known else key))
 
@@ -253,6 +251,21 @@ def _read_file(file: Path) -> dict[str, object]:
         if error.is_missing:
             remedy += ", or write one: garbagetruck config example"
         raise SettingsError((Problem(str(file), error.problem, remedy),)) from error
+
+
+def _read_variables(leaves: Iterable[Leaf], environment: Mapping[str, str]) -> dict[str, tuple[object, Origin]]:
+    """Return (text, origin) by key, for each setting whose variable is set. Raise `SettingsError` if one is refused."""
+    found: dict[str, tuple[object, Origin]] = {}
+    problems: list[Problem] = []
+    for leaf in leaves:
+        if leaf.variable in environment:
+            try:
+                found[leaf.key] = (read_variable(leaf.variable, environment), Origin("environment", leaf.variable))
+            except VariableError as error:
+                problems.append(Problem(leaf.key, error.problem, error.remedy))
+    if problems:
+        raise SettingsError(tuple(problems))
+    return found
 
 
 def _flatten_to_dotted_keys(
@@ -432,8 +445,8 @@ def _find_secret_warnings(value: object, environment: Mapping[str, str]) -> Iter
     """
     match value:
         case {"env": str(variable)}:
-            if warning := describe_literal_extras(variable, environment.get(variable, "")):
-                yield warning
+            if problem := describe_surroundings(variable, environment.get(variable, "")):
+                yield f"{problem}; correct the variable unless you mean that"
         case Mapping():
             yield from _find_secret_warnings(list(value.values()), environment)
         case list():

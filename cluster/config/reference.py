@@ -47,8 +47,8 @@ overrides the file.
 
 - Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`, `2w`.
 - In a variable or a flag, write lists and tables as JSON.
-- [Quotes and spaces](python.md#connecting) around a variable's value are dropped. Those around a handler's secret stay,
-  with a warning.
+- A variable with [quotes or spaces](python.md#connecting) around its value is refused. Those around a handler's secret
+  count as a part of it, with a warning.
 - A relative path starts at the folder of the configuration file. In a handler's options, paths must be absolute.
 - Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. It never appears in output or logs.
 - A running node reloads handlers, grants and certificates when their files change. If you change any other setting, the
@@ -59,21 +59,22 @@ overrides the file.
 _FILES = f"""\
 ## Files and limits
 
-Nodes, the command line and the Python client read text as UTF-8 or UTF-16, with or without a byte order mark, and with
-Unix or Windows line ends.
+Save text files as UTF-8. They may have a byte order mark, and Unix or Windows line ends. UTF-16, which `>` writes in
+Windows PowerShell 5, is refused, and so is Windows-1252.
 
 | file | limit |
 |---|---|
-| configuration, handlers, grants | {reading.TOML_BYTES_MAX >> 20} MiB, and {reading.KEY_PARTS_MAX} parts in a dotted key |
+| configuration, handlers, grants | {reading.TOML_BYTES_MAX >> 20} MiB |
 | certificates, keys, a kubeconfig | {reading.PEM_BYTES_MAX >> 20} MiB |
 | tokens, passwords, other secrets | {reading.SECRET_BYTES_MAX >> 10} KiB |
-| any TOML file, kubeconfig or Helm values | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
+| tables and lists in TOML or JSON | nested up to {reading.DEPTH_MAX} deep |
 | the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
 
 If there is no writable temporary folder, an import takes up to 256 MiB of input.
 
 You can pass a pipe in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program
-opens it for writing within {reading.WRITER_WAIT_MS} ms. Only `resource import` waits longer.
+opens it for writing within {reading.WRITER_WAIT_MS} ms. Only `resource import` waits longer. A node's certificates and keys
+must be files.
 """
 
 

@@ -19,7 +19,6 @@ import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -29,7 +28,7 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 
 from garbagetruck.base.printing import redact_secrets
-from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_pem
+from garbagetruck.base.reading import FileError, check_pem_file, read_pem
 from garbagetruck.base.tls import accept_common_authorities
 from garbagetruck.cluster.handlers import reject_unknown_parameters
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -424,15 +423,13 @@ def load_tls_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
     """Read the TLS files, and return a client `SSLContext`. Raises `HandlerSettingsError`."""
     read_pems(handler, options)  # This reports unreadable files more precisely than `ssl` does.
     try:
-        with provide_utf8_pem_file(options.authority) if options.authority else nullcontext() as authority:
-            context = accept_common_authorities(ssl.create_default_context(cafile=authority))
+        context = accept_common_authorities(ssl.create_default_context(cafile=options.authority or None))
     except (OSError, ValueError) as error:
         raise _build_unusable_file_error(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if options.certificate:
         try:
-            with provide_utf8_pem_file(options.certificate) as certificate, provide_utf8_pem_file(options.key) as key:
-                context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
+            context.load_cert_chain(options.certificate, options.key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
             raise _build_unusable_file_error(handler, "certificate", options.certificate) from error
     return context
@@ -443,7 +440,7 @@ def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
     pems = {}
     for name, path in options.files.items():
         try:
-            pems[name] = read_pem(path)
+            pems[name] = read_pem(check_pem_file(path))
         except FileError as error:
             raise HandlerSettingsError(handler, f"tls.{name}", error.what, error.remedy) from error
         if b"-----BEGIN " not in pems[name]:

@@ -15,7 +15,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from pathlib import Path
 
-from garbagetruck.base.reading import FileError, read_pem
+from garbagetruck.base.reading import FileError, check_pem_file
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, find_misread_entries, parse_grants, read_grants_file
@@ -285,7 +285,7 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
     unreadable = False
     for key, path in paths.items():
         try:
-            read_pem(path)
+            check_pem_file(path)
         except FileError as error:
             unreadable = True
             yield Problem(key, error.what, f"{error.remedy}; {_TLS_INIT_HINT}")

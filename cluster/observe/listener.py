@@ -24,7 +24,7 @@ from aiohttp.typedefs import Handler
 
 from garbagetruck.base.addresses import choose_bind_host
 from garbagetruck.base.following import FilesVersion, fingerprint_files
-from garbagetruck.base.reading import provide_utf8_pem_file, read_pem
+from garbagetruck.base.reading import check_pem_file, read_pem
 from garbagetruck.cluster.access.certificates import is_valid_server_certificate
 
 CONNECTIONS_MAX = 64
@@ -59,9 +59,9 @@ class Certificate:
                 if self._context is not None and not is_valid_server_certificate(read_pem(self._files[0])):
                     return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-                with provide_utf8_pem_file(self._files[0]) as chain, provide_utf8_pem_file(self._files[1]) as key:
-                    # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
-                    context.load_cert_chain(chain, key, password="")
+                chain, key = map(check_pem_file, self._files)
+                # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
+                context.load_cert_chain(chain, key, password="")
                 self._context = context
                 self._version = version
         except OSError as error:  # The files may be in the middle of a renewal, so keep the last working context.

@@ -26,7 +26,7 @@ from urllib.parse import unquote, urlsplit
 import structlog
 
 from garbagetruck.base.following import fingerprint_files
-from garbagetruck.base.reading import provide_utf8_pem_file
+from garbagetruck.base.reading import check_pem_file
 
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26
@@ -160,13 +160,11 @@ def _build_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     elif files.client is not None:
         certificate, key = files.client
     try:
-        with provide_utf8_pem_file(certificate) as chain, provide_utf8_pem_file(key) as private:
-            context.load_cert_chain(chain, private, _refuse_passphrase)
+        context.load_cert_chain(check_pem_file(certificate), check_pem_file(key), _refuse_passphrase)
     except OSError as error:
         raise OSError(f"TLS certificate {certificate} with key {key}: {error}") from error
     try:
-        with provide_utf8_pem_file(files.authority) as authority:
-            context.load_verify_locations(authority)
+        context.load_verify_locations(check_pem_file(files.authority))
     except OSError as error:
         raise OSError(f"TLS authority {files.authority}: {error}") from error
     return context
@@ -194,8 +192,7 @@ def trusts_any_ca_of(authorities: Path, others: Path) -> bool:
 
     Raises OSError if either file is unusable.
     """
-    with provide_utf8_pem_file(authorities) as first, provide_utf8_pem_file(others) as second:
-        ours, theirs = (ssl.create_default_context(cafile=path) for path in (first, second))
+    ours, theirs = (ssl.create_default_context(cafile=check_pem_file(path)) for path in (authorities, others))
     subjects = [each["subject"] for each in ours.get_ca_certs()]
     issuers = [each["issuer"] for each in theirs.get_ca_certs() if each["issuer"] != each["subject"]]
     shared = {*ours.get_ca_certs(binary_form=True)} & {*theirs.get_ca_certs(binary_form=True)}

@@ -27,6 +27,7 @@ BOOT_ID = "/proc/sys/kernel/random/boot_id"
 UTS_NAMESPACE = "/proc/self/ns/uts"
 NAMELESS = re.compile(r"(|\(none\)|localhost[46]?|ip6-localhost)(\..*)?", re.IGNORECASE)
 """Matches host names that do not identify a machine, such as `localhost`."""
+_PUT_BACK = "put back the id that `garbagetruck handler list` shows for this host"
 
 
 class HostError(ValueError):
@@ -38,16 +39,16 @@ def host_id(root: str | os.PathLike[str]) -> str:
     path = Path(root, HOST_FILE)
     try:
         with convert_to_file_error(path), open(path, "rb", opener=open_marker_file) as file:
-            found = decode(file.read(SECRET_BYTES_MAX), "replace").strip()
+            found = decode(file.read(SECRET_BYTES_MAX)).strip()
     except FileError as error:
         if error.is_missing:
             remedy = "name the folder that the worker has as its root, and start that worker once"
             raise HostError(f"{os.fspath(root)} has no host id; {remedy}") from None
+        if error.is_content_error:
+            raise HostError(f"{path} holds no host id: it {error.problem}; {_PUT_BACK}") from None
         raise HostError(str(error)) from error
     if not HOST_FORM.fullmatch(found):
-        raise HostError(
-            f"{path} holds no host id; put back the id that `garbagetruck handler list` shows for this host"
-        )
+        raise HostError(f"{path} holds no host id; {_PUT_BACK}")
     return found
 
 

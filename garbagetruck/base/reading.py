@@ -2,22 +2,25 @@
 
 Invariants:
 
-- UTF-8, UTF-16 and UTF-32 are all accepted, with or without a byte order mark.
-- Time and memory are bounded by the limits below, which the manual states. A pipe or a device can cause a delay.
+- Text is UTF-8, with or without a byte order mark. Anything else is refused with its likely cause.
+- No more is read than the limits below, which the manual states. A pipe or a device can cause a delay.
 - No error quotes a value, which may be a secret. A TOML syntax error may quote a key or a single character.
 
-Every function blocks. Every command imports this module, so the parsers are imported only on first use.
+Every function blocks.
 """
 
+import codecs
 import json
 import os
 import re
 import select
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
+lazy import tomllib
+lazy import unicodedata
 
 from garbagetruck.base import pods
 from garbagetruck.base.files import path_is_file
@@ -30,8 +33,6 @@ PEM_BYTES_MAX = 16 << 20
 VALUES_MAX = 100_000
 DEPTH_MAX = 32
 """The maximum nesting depth of tables and lists in a parsed file."""
-KEY_PARTS_MAX = 16
-"""The maximum number of parts in a dotted TOML key. The time and memory that `tomllib` needs are quadratic in it."""
 NUMBER_BITS_MAX = 1_024
 WRITER_WAIT_MS = 500
 """How long to wait for a program to write to a named pipe before reporting an error."""
@@ -39,17 +40,7 @@ WRITER_WAIT_MS = 500
 FilePath = str | os.PathLike[str]
 
 _RIGHT_FILE = "check that it is the right file"
-_STRING_OR_COMMENT = (
-    r'(?s)"""(?:[^\\"]+|\\.|"(?!""))*"{0,5}'
-    r"|'''(?:[^']+|'(?!''))*'{0,5}"
-    r'|"(?:[^\\"\n]+|\\.)*"?'
-    r"|'[^'\n]*'?|#[^\n]*"
-)
-"""Matches a TOML string or comment.
-
-The closing quotes are optional, so that an unterminated string cannot make the search backtrack and start again.
-"""
-_LONG_KEY = rf"(?:\.[ \t]*[\w-]+[ \t]*){{{KEY_PARTS_MAX}}}"
+_SAVE_AS_UTF_8 = "save it as UTF-8 (in PowerShell, with `Set-Content -Encoding utf8`)"
 
 _pipe_contents: dict[tuple[str, int], bytes] = {}
 """A cache of the last content read from each pipe, by path and inode.
@@ -107,11 +98,8 @@ def read_secret(path: FilePath) -> str:
 
 
 def read_first_line(path: FilePath) -> str:
-    """Return the first non-empty line of a token file, without surrounding whitespace.
-
-    Invalid bytes are replaced instead of rejected, so the caller must validate the characters.
-    """
-    text = decode(read_bytes(path, SECRET_BYTES_MAX), "replace")
+    """Return the first non-empty line of a token file, without surrounding whitespace."""
+    text = read_text(path, SECRET_BYTES_MAX)
     return re.split(r"[\r\n]", text.strip(), maxsplit=1)[0].strip()
 
 
@@ -121,33 +109,25 @@ def read_toml(path: FilePath) -> dict[str, Any]:
 
 
 def read_pem(path: FilePath) -> bytes:
-    """Read a PEM file, and return it as UTF-8 without byte order marks, which is what TLS libraries need."""
-    return _normalize_pem(read_bytes(path, PEM_BYTES_MAX))
+    """Read a PEM file, and return it without its byte order mark, which gRPC does not accept.
 
-
-@contextmanager
-def provide_utf8_pem_file(path: FilePath) -> Iterator[str]:
-    """Yield the path of a file that has this PEM file's content as UTF-8 without byte order marks.
-
-    OpenSSL loads keys only from files. The original path is yielded if it is already suitable, and otherwise that of a
-    temporary copy.
+    The content is not decoded, because comments between the PEM blocks may be in any encoding.
     """
-    content = read_bytes(path, PEM_BYTES_MAX)
-    plain = _normalize_pem(content)
-    if plain == content and path_is_file(Path(path)):
-        yield os.fspath(path)
-        return
-    if not hasattr(os, "fork"):  # this detects Windows, which has no /dev/fd
-        import tempfile
+    content = read_bytes(path, PEM_BYTES_MAX).removeprefix(codecs.BOM_UTF8)
+    if b"\0" in content:
+        raise FileError(path, "is not PEM text: it has NUL bytes, as UTF-16 and DER have", "save it as PEM in UTF-8")
+    if codecs.BOM_UTF8 in content:  # OpenSSL would skip the certificate that follows it, without an error
+        line = content.partition(codecs.BOM_UTF8)[0].count(b"\n") + 1
+        raise FileError(path, f"has a byte order mark in line {line}", "remove that invisible character")
+    return content
 
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "pem").write_bytes(plain)
-            yield str(Path(folder, "pem"))
-        return
-    with _create_anonymous_file() as copy:
-        copy.write(plain)
-        copy.seek(0)
-        yield f"/dev/fd/{copy.fileno()}"
+
+def check_pem_file(path: FilePath) -> str:
+    """Return the path for OpenSSL, which opens the file itself. Raise `FileError` if it could not read all of it."""
+    read_pem(path)
+    if not path_is_file(Path(path)):
+        raise FileError(path, "is a pipe or a device", "save its content in a file, and name that")
+    return os.fspath(path)
 
 
 @contextmanager
@@ -179,33 +159,33 @@ def detect_text_encoding(start: bytes) -> str:
     return json.detect_encoding(start)
 
 
-def decode(content: bytes, errors: str = "strict") -> str:
-    """Decode a file's content in its detected Unicode encoding. Raise `TextError` if it is invalid."""
-    encoding = detect_text_encoding(content)
+def decode(content: bytes) -> str:
+    """Decode a file's content as UTF-8. Raise `TextError` if it is anything else."""
+    if b"\0" in content:
+        raise build_nul_error()
     try:
-        return content.decode(encoding, errors)
+        return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = content[: error.start].decode(encoding, "replace").count("\n") + 1
-        raise TextError(f"is not UTF-8 text (line {line})", "save it as UTF-8") from None
+        raise build_encoding_error(error.object.count(b"\n", 0, error.start) + 1) from None
+
+
+def build_nul_error() -> TextError:
+    """Return the error for text with NUL bytes. UTF-16 without a byte order mark would otherwise pass for UTF-8."""
+    return TextError("is not UTF-8 text: it has NUL bytes, as UTF-16 has", _SAVE_AS_UTF_8)
+
+
+def build_encoding_error(line: int) -> TextError:
+    return TextError(f"is not UTF-8 text: line {line} is in another encoding, such as Windows-1252", _SAVE_AS_UTF_8)
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML text. Raise `TextError` if it is invalid, or exceeds this module's limits on size and nesting."""
-    import tomllib
-
-    if "\n" not in text:
-        text = text.replace("\r", "\n")
-    bare = re.sub(_STRING_OR_COMMENT, "_", text)
-    if re.search(_LONG_KEY, bare):
-        raise TextError(f"has a key of more than {KEY_PARTS_MAX} dotted parts", _RIGHT_FILE)
-    # Counting the punctuation estimates the number of values without parsing the text.
-    check_document_limits(values=sum(bare.count(sign) for sign in ",=.["))
+    """Parse TOML text. Raise `TextError` if it is invalid, or is nested too deeply."""
     try:
         table = tomllib.loads(text)
     except RecursionError:
         raise _build_nesting_error() from None
     except tomllib.TOMLDecodeError as error:
-        raise TextError(f"is not TOML: {error}", _suggest_toml_fix(bare, str(error))) from None
+        raise TextError(f"is not TOML: {error}", _suggest_toml_fix(error)) from None
     except ValueError:
         raise _build_huge_number_error() from None
     check_parsed_value_limits(table)
@@ -224,7 +204,8 @@ def convert_recursion_error() -> Iterator[None]:
 def check_parsed_value_limits(value: object, depth: int = 0) -> None:
     """Raise `TextError` if parsed TOML or JSON is nested too deeply, or contains too large an integer."""
     if isinstance(value, dict | list):
-        check_document_limits(depth=depth + 1)
+        if depth >= DEPTH_MAX:
+            raise _build_nesting_error()
         children = value.values() if isinstance(value, dict) else value
         for each in children:
             check_parsed_value_limits(each, depth + 1)
@@ -248,39 +229,16 @@ def _build_huge_number_error() -> TextError:
     return TextError("has a number with hundreds of digits", "correct it, or put it in quotes")
 
 
-def _suggest_toml_fix(bare: str, problem: str) -> str:
-    """Return advice for a TOML syntax error, naming causes that are hard to see, such as invisible characters.
-
-    `bare` is the TOML text without its strings and comments.
-    """
-    if "\N{NO-BREAK SPACE}" in bare:
-        return "replace its no-break spaces by plain ones"
-    if re.search("[\u2018\u2019\u201c\u201d\u201e]", bare):
-        return 'replace its curly quotes by plain ones (")'
-    if "\ufeff" in bare or "\u200b" in bare:
-        return "remove the invisible character there"
-    if problem.startswith("Unescaped '\\'"):
+def _suggest_toml_fix(error: tomllib.TOMLDecodeError) -> str:
+    """Return advice for a TOML syntax error. It names a character that is hard to see, such as a curly quote."""
+    character = error.doc[error.pos : error.pos + 1]
+    if error.msg.startswith(("Unescaped '\\'", "Invalid hex value")):
         return "put text with backslashes in single quotes"
+    if character == "\r":
+        return "save it with Unix or Windows line ends"
+    if not character.isascii():
+        return f"remove the {unicodedata.name(character, 'character')} there, or replace it by a plain character"
     return "correct that line"
-
-
-def _normalize_pem(content: bytes) -> bytes:
-    """Convert PEM content to UTF-8, and remove all byte order marks. Concatenated files may contain several.
-
-    The content is not validated, because comments between the PEM blocks may be in any encoding.
-    """
-    if not detect_text_encoding(content).startswith("utf-8"):
-        content = decode(content, "replace").encode()
-    return content.replace("\ufeff".encode(), b"")
-
-
-def _create_anonymous_file() -> BinaryIO:
-    """Create an anonymous temporary file, in memory if possible, so that a private key is not written to disk."""
-    with suppress(AttributeError, OSError):
-        return os.fdopen(os.memfd_create("pem"), "w+b")
-    import tempfile
-
-    return tempfile.TemporaryFile()
 
 
 def _read_pipe(pipe: tuple[str, int], size: int) -> bytes:

@@ -32,7 +32,7 @@ from urllib.parse import urlencode
 import asyncpg
 
 from garbagetruck.base.files import path_exists
-from garbagetruck.base.reading import provide_utf8_pem_file
+from garbagetruck.base.reading import check_pem_file
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 from garbagetruck.storage.postgres.advice import advise_on_certificate, advise_on_silence
 
@@ -466,18 +466,14 @@ def _create_tls_context(mode: str, params: Mapping[str, str]) -> ssl.SSLContext:
     elif authority == "system":
         context.load_default_certs()
     else:
-        with provide_utf8_pem_file(authority) as path:
-            context.load_verify_locations(path)
+        context.load_verify_locations(check_pem_file(authority))
     if authority is not None and "sslcrl" in params:
-        with provide_utf8_pem_file(params["sslcrl"]) as path:
-            context.load_verify_locations(path)
+        context.load_verify_locations(check_pem_file(params["sslcrl"]))
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
     if "sslcert" in params:
-        with (
-            provide_utf8_pem_file(params["sslcert"]) as certificate,
-            provide_utf8_pem_file(params.get("sslkey", params["sslcert"])) as key,
-        ):
-            context.load_cert_chain(certificate, key, lambda: params.get("sslpassword", ""))
+        certificate = check_pem_file(params["sslcert"])
+        key = check_pem_file(params.get("sslkey", certificate))
+        context.load_cert_chain(certificate, key, lambda: params.get("sslpassword", ""))
     context.minimum_version = ssl.TLSVersion[params.get("ssl_min_protocol_version", "TLSv1.2").replace(".", "_")]
     if "ssl_max_protocol_version" in params:
         context.maximum_version = ssl.TLSVersion[params["ssl_max_protocol_version"].replace(".", "_")]

@@ -40,9 +40,9 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.base.reading import (
     PEM_BYTES_MAX,
     FileError,
-    check_document_limits,
+    check_pem_file,
+    convert_recursion_error,
     convert_to_file_error,
-    provide_utf8_pem_file,
     read_first_line,
     read_pem,
     read_text,
@@ -205,18 +205,8 @@ def _build_exec_cluster_info(config: SingleConfig, written: Mapping[str, Any]) -
 
 
 def _read_yaml(path: str) -> Any:
-    """Read a YAML file, after checking that it is not too large or too deeply nested."""
-    text = read_text(path, PEM_BYTES_MAX)
-    depth = 0
-    with convert_to_file_error(path):
-        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-        for values, event in enumerate(yaml.parse(text, loader)):
-            if isinstance(event, yaml.CollectionStartEvent):
-                depth += 1
-            elif isinstance(event, yaml.CollectionEndEvent):
-                depth -= 1
-            check_document_limits(depth=depth, values=values)
-    return yaml.safe_load(text)
+    with convert_to_file_error(path), convert_recursion_error():
+        return yaml.safe_load(read_text(path, PEM_BYTES_MAX))
 
 
 def _create_tls_context(config: SingleConfig) -> ssl.SSLContext:
@@ -227,7 +217,7 @@ def _create_tls_context(config: SingleConfig) -> ssl.SSLContext:
         def make_pem_file(path: str | None, data: str | None) -> str:
             """Return the path of a PEM file. Inline base64 `data` is written to a temporary file for OpenSSL."""
             if path and not data:
-                return files.enter_context(provide_utf8_pem_file(config.abs_file(path)))
+                return check_pem_file(config.abs_file(path))
             file = files.enter_context(NamedTemporaryFile(buffering=0))
             file.write(base64.b64decode(data or ""))
             return file.name

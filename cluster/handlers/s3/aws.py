@@ -21,7 +21,7 @@ from botocore.session import get_session
 from yarl import URL
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.reading import FileError, provide_utf8_pem_file
+from garbagetruck.base.reading import FileError, check_pem_file
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.s3 import google
 from garbagetruck.cluster.handlers.s3.environment import Bundle
@@ -65,8 +65,7 @@ class Account:
         """The signing region and service name of each bucket."""
         # Python's default TLS context is not used, because it rejects certificates that AWS's tools accept.
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        with provide_utf8_pem_file(options.tls_authority or get_cert_path(verify=True)) as path:
-            self.tls.load_verify_locations(path)
+        self.tls.load_verify_locations(check_pem_file(options.tls_authority or get_cert_path(verify=True)))
         if not options.tls_authority:
             self.tls.load_default_certs()
         self.bundle_problem = "" if bundle is None else _trust_bundle(self.tls, bundle)
@@ -131,8 +130,7 @@ def _trust_bundle(tls: ssl.SSLContext, bundle: Bundle) -> str:
     AWS's tools trust nothing else. But the bundle may be meant for another store, so it must not break this one.
     """
     try:
-        with provide_utf8_pem_file(bundle.path) as path:
-            tls.load_verify_locations(path)
+        tls.load_verify_locations(check_pem_file(bundle.path))
     except (OSError, ValueError) as error:
         problem = error.what if isinstance(error, FileError) else f"{bundle.path} holds no certificates"
         return f"{bundle.origin} is ignored: {problem}; name a PEM file of authorities there, or remove the setting"

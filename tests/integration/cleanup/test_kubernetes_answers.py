@@ -185,19 +185,16 @@ def test_a_broken_kubeconfig_is_not_quoted(tmp_path):
     assert handler.check() == [f"{tmp_path}/kubeconfig is not a complete kubeconfig; see whether kubectl can use it"]
 
 
-async def test_token_file_may_be_utf16(tmp_path):
-    (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding="utf-16")
+async def test_token_file_may_have_a_mark_and_crlf(tmp_path):
+    (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding="utf-8-sig")
     async with served(tmp_path, {"tokenFile": "token"}) as handler:
         assert await handler.observe(POD)
 
 
-@pytest.mark.parametrize(
-    ("content", "problem"), [("[" * 900, "32 levels"), ("[" + "{}," * 60_000, "100,000 keys")], ids=["deep", "long"]
-)
-async def test_kubeconfig_beyond_a_limit_is_refused(tmp_path, content, problem):
+async def test_deeply_nested_kubeconfig_is_refused(tmp_path):
     handler = handler_of(tmp_path, {}, {})
-    (tmp_path / "kubeconfig").write_text(content)
-    with pytest.raises(Exception, match=f"kubeconfig .*{problem}"):
+    (tmp_path / "kubeconfig").write_text("[" * 900)
+    with pytest.raises(Exception, match=r"kubeconfig .*32 levels"):
         await handler.start()
 
 

@@ -87,7 +87,7 @@ async def test_s3_is_verified_by_named_or_system_authority(options, monkeypatch)
         return web.Response(status=204)
 
     bucket = Bucket(None, "", "bucket")
-    (folder / "windows.pem").write_text((folder / "ca.pem").read_text(), encoding="utf-16")
+    (folder / "windows.pem").write_text((folder / "ca.pem").read_text(), encoding="utf-8-sig")
     async with crooked_store(agree, context) as (url, asked):
         async with bucket.handler("none", endpoint_url=url, tls_authority=str(folder / "windows.pem")) as handler:
             call = call_of(handler, {"key": "tmp/42"}, identity=await handler.observe({"key": "tmp/42"}))

@@ -1,10 +1,9 @@
-"""People's files are read in any usual encoding, and within limits."""
+"""People's files are read rightly, or refused with the cause."""
 
 import datetime as dt
 import os
 import ssl
 import threading
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -24,7 +23,6 @@ from garbagetruck.cluster.observe.listener import Certificate
 from garbagetruck.cluster.raft import tls
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
-ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "utf-32"]
 ZERO = Path("/dev/zero")
 
 
@@ -41,8 +39,8 @@ def piped(content):
     return os.fdopen(ours, "rb")
 
 
-@pytest.mark.parametrize("encoding", ENCODINGS)
-def test_text_files_accept_windows_encodings(tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_text_files_may_have_a_mark_and_crlf(tmp_path, encoding):
     handlers = saved(tmp_path / "handlers.toml", '[handlers.file]\nroots = ["/srv/é"]\n', encoding)
     assert read_handlers_file(handlers, has_file_handler=False) == {"file": {"roots": ["/srv/é"]}}
 
@@ -57,16 +55,30 @@ def test_text_files_accept_windows_encodings(tmp_path, encoding):
     assert host_id(tmp_path) == "web-0123456789abcdef"
 
 
-@pytest.mark.parametrize(("encoding", "has_memfd"), [("utf-8-sig", True), ("utf-16", True), ("utf-16", False)])
-def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has_memfd):
-    if not has_memfd:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-16-le", "utf-32"])
+def test_utf_16_is_refused_with_its_cause(tmp_path, encoding):
+    path = saved(tmp_path / HOST_FILE, "a = 'hunter2'\n", encoding)
+    for read in (reading.read_toml, reading.read_secret, reading.read_first_line, reading.read_pem):
+        with pytest.raises(FileError, match=r"UTF-16.*; save it as .*UTF-8") as caught:
+            read(path)
+        assert "hunter2" not in str(caught.value)
+    with pytest.raises(ValueError, match="UTF-16"):
+        host_id(tmp_path)
+
+
+def test_token_in_quotes_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="has quotes"):
+        Credentials(token='"gtk_abc"', tls=False)
+    assert "has quotes" in Credentials(token=saved(tmp_path / "token", "'gtk_abc' \n"), tls=False).token_problem
+
+
+def test_pem_files_may_have_a_mark_and_crlf(tmp_path):
     now = dt.datetime.now(dt.UTC)
     signer = issuing.ensure_authority(tmp_path, "ca", "c", now)
     issuing.write(tmp_path, "n1", issuing.make_node(signer, cluster_id="c", node_id="n1", now=now, days=1))
     plain = (tmp_path / "n1.pem").read_bytes()
     files = [tmp_path / name for name in ("n1.pem", "n1.key", "ca.pem")]
-    certificate, key, authority = (saved(each, each.read_text(), encoding) for each in files)
+    certificate, key, authority = (saved(each, each.read_text(), "utf-8-sig") for each in files)
 
     assert tls.run_test_handshake(tls.load(tls.TlsFiles(certificate, key, authority)))[0].matches_node(
         cluster_id="c", node_id="n1"
@@ -80,9 +92,41 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     assert issuing.renew(tmp_path, "n1", now=now, days=2) > now + dt.timedelta(days=1)
 
 
-def test_pem_keeps_comments_and_drops_byte_order_marks(tmp_path):
-    (tmp_path / "joined.pem").write_bytes(b"\xef\xbb\xbfone\n# caf\xe9\n\xef\xbb\xbftwo\n")
-    assert reading.read_pem(tmp_path / "joined.pem") == b"one\n# caf\xe9\ntwo\n"
+def test_pem_keeps_comments_in_any_encoding(tmp_path):
+    (tmp_path / "a.pem").write_bytes(b"\xef\xbb\xbfone\n# caf\xe9\n")
+    assert reading.read_pem(tmp_path / "a.pem") == b"one\n# caf\xe9\n"
+
+
+def test_mark_that_would_hide_a_certificate_is_refused(tmp_path):
+    (tmp_path / "joined.pem").write_bytes(b"\xef\xbb\xbfone\n\n\xef\xbb\xbftwo\n")
+    with pytest.raises(FileError, match="byte order mark in line 3"):
+        reading.check_pem_file(tmp_path / "joined.pem")
+
+
+def test_unreadable_renewal_leaves_the_previous_files_in_use(tmp_path):
+    now = dt.datetime.now(dt.UTC)
+    signer = issuing.ensure_authority(tmp_path, "ca", "c", now)
+    issuing.write(tmp_path, "n1", issuing.make_node(signer, cluster_id="c", node_id="n1", now=now, days=1))
+    certificate, key, authority = (tmp_path / name for name in ("n1.pem", "n1.key", "ca.pem"))
+    token = saved(tmp_path / "token", "gtk_abc\n")
+    peer = tls.Credentials(tls.TlsFiles(certificate, key, authority))
+    console = Certificate(certificate, key)
+    client = Credentials(token=token, tls=Tls(authority, certificate, key))
+    before = (peer.contexts(), console.get_ssl_context(), client.metadata)
+
+    for each in (key, token):
+        saved(each, each.read_text(), "utf-16")
+
+    assert not client.reload()
+    assert (peer.contexts(), console.get_ssl_context(), client.metadata) == before
+
+
+def test_only_a_client_takes_pem_from_a_pipe():
+    with piped(b"-----BEGIN CERTIFICATE-----\n") as pipe:
+        path = f"/dev/fd/{pipe.fileno()}"
+        assert Credentials(token="", tls=Tls(path)).uses_tls
+        with pytest.raises(FileError, match="is a pipe"):
+            reading.check_pem_file(path)
 
 
 def test_endless_file_is_refused_wherever_it_is_named():
@@ -105,17 +149,18 @@ def test_endless_file_is_refused_wherever_it_is_named():
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        pytest.param("a" + ".a" * 20_000 + " = 1", "more than 16 dotted parts", id="dotted key"),
-        pytest.param("[a" + " . 'a'" * 16 + "]", "more than 16 dotted parts", id="dotted table"),
+        pytest.param("a" + ".a" * 20_000 + " = 1", "more than 32 levels", id="dotted key"),
         pytest.param("a = " + "[" * 20_000, "more than 32 levels", id="open lists"),
         pytest.param("a = " + "{a.a.a=" * 11 + "1" + "}" * 11, "more than 32 levels", id="tables"),
-        pytest.param("a = [" + "{}," * 200_000 + "]", "more than 100,000 keys and values", id="many values"),
         pytest.param("a = 0x" + "f" * 9_000, "hundreds of digits", id="hexadecimal"),
         pytest.param("a = " + "9" * 9_000, "hundreds of digits", id="decimal"),
         pytest.param('a = "' + '\\"' * 100_000, "is not TOML", id="open string"),
-        ("a =\N{NO-BREAK SPACE}1", "no-break spaces"),
-        ("a = \u201cb\u201d", "curly quotes"),
+        ("a =\N{NO-BREAK SPACE}1", "NO-BREAK SPACE"),
+        ("a = \u201cb\u201d", "LEFT DOUBLE QUOTATION MARK"),
         (r'a = "C:\data"', "single quotes"),
+        (r'a = "C:\Users"', "single quotes"),
+        ("a = 1\rb = 2", "line ends"),
+        ("a =", "correct that line"),
     ],
 )
 def test_refusal_names_file_problem_and_remedy(tmp_path, text, problem):
@@ -125,15 +170,8 @@ def test_refusal_names_file_problem_and_remedy(tmp_path, text, problem):
     assert caught.value.remedy
 
 
-def test_strings_and_comments_count_for_no_limit():
-    dots = "a." * 40
-    text = f"""# {dots}'\na = "\\"{dots}"\nb = '{dots}'\nc = \"""\n""{dots}\"\"\"\"\nd = '''\n'{dots}''''\n"""
-    text += f"e = [{'1.5, ' * 40}]\n{'k.' * 15}k = 1\n"
-    assert reading.parse_toml(text) == tomllib.loads(text)
-
-
 def test_other_encoding_is_refused_with_its_line(tmp_path):
-    with pytest.raises(FileError, match=r"is not UTF-8 text \(line 2\); save it as UTF-8"):
+    with pytest.raises(FileError, match=r"line 2 is in another encoding, such as Windows-1252; save it as UTF-8"):
         reading.read_toml(saved(tmp_path / "n1.toml", "\na = 'é'", "cp1252"))
 
 

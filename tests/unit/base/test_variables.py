@@ -2,38 +2,35 @@
 
 import pytest
 
-from garbagetruck.base.variables import describe_literal_extras, read_variable
+from garbagetruck.base.variables import VariableError, read_variable
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import load_settings
+
+
+@pytest.mark.parametrize("text", ["", "a b", "it's", '["a"]', ' {"a":\n1}\n'])
+def test_value_is_taken_as_it_is(text):
+    assert read_variable("A", {"A": text}) == text
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "cause"),
     [
-        ("a b", "a b"),
-        (" a\r", "a"),
-        ('"a"\r\n', "a"),
-        ("'[\"a\"]'", '["a"]'),
-        ('" a "', " a "),
-        ('""', ""),
-        ("\r", ""),
-        ('"', '"'),
-        ("\"a'", "\"a'"),
+        ('"hunter2"', 'quotes in its value ("…")'),
+        ("'[\"hunter2\"]'\r", "quotes in its value ('…')"),
+        ('"hunter2" # a comment', "quotes"),
+        ("hunter2\r", r"line end in its value (…\r)"),
+        ("[::1]:7101\r", "line end"),
+        (" hunter2", "spaces"),
     ],
 )
-def test_value_loses_what_surrounds_it(text, meant):
-    assert read_variable("A", {"A": text}) == meant
+def test_refusal_names_the_cause_but_not_the_value(text, cause):
+    with pytest.raises(VariableError, match="the variable A has") as caught:
+        read_variable("A", {"A": text})
+    assert cause in str(caught.value)
+    assert "hunter2" not in str(caught.value)
 
 
-def test_existing_path_stays_exact(tmp_path):
-    (tmp_path / "data").mkdir()
-    assert read_variable("A", {"A": f"{tmp_path}/data\r"}) == f"{tmp_path}/data"
-    (tmp_path / "data\r").mkdir()
-    assert read_variable("A", {"A": f"{tmp_path}/data\r"}) == f"{tmp_path}/data\r"
-
-
-@pytest.mark.parametrize(
-    ("text", "cause"), [("hunter2\r", "line end"), (" hunter2", "spaces"), ("'hunter2'", "quotes")]
-)
-def test_warning_names_the_cause_but_not_the_value(text, cause):
-    warning = describe_literal_extras("A", text)
-    assert cause in warning
-    assert "hunter2" not in warning
+def test_node_names_every_spoiled_variable():
+    with pytest.raises(SettingsError) as caught:
+        load_settings(None, {"GARBAGETRUCK_NODE_ID": '"n1"', "GARBAGETRUCK_CLUSTER_ID": "c\r"})
+    assert {each.key for each in caught.value.problems} == {"node.id", "cluster.id"}
