@@ -286,7 +286,7 @@ class Expiry(_message.Message):
     expires_wall_ms: _builtins.int
     """Its expiry, in milliseconds since 1970."""
     lifetime_ms: _builtins.int
-    """How long the certificate is valid in all, in milliseconds. 0 for a token, and from a node before version 0.7."""
+    """How long the certificate is valid in all, in milliseconds. 0 for a token."""
     def __init__(
         self,
         *,

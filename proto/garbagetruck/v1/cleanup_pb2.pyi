@@ -40,8 +40,8 @@ class _VerdictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Verdict.Value
     """The target stays as it is: the cluster forgets the resource, and will not clean it."""
     VERDICT_NOW: _Verdict.ValueType  # 4
     """End the grace of an orphan. Holds, pauses, brakes, circuit breakers and the waits that protect a holder still
-    count. Its cleanups bypass a trash. Needs a reason, and version 0.2 on every member. With feature level 9 it also
-    applies to a cleanup that is due, claimed or a dead letter. It ends the wait for a retry; a dead letter stays one.
+    count. Its cleanups bypass a trash. Needs a reason. It also applies to a cleanup that is due, claimed or a dead
+    letter. It ends the wait for a retry; a dead letter stays one.
     """
 
 class Verdict(_Verdict, metaclass=_VerdictEnumTypeWrapper):
@@ -57,8 +57,8 @@ VERDICT_ABANDONED: Verdict.ValueType  # 3
 """The target stays as it is: the cluster forgets the resource, and will not clean it."""
 VERDICT_NOW: Verdict.ValueType  # 4
 """End the grace of an orphan. Holds, pauses, brakes, circuit breakers and the waits that protect a holder still
-count. Its cleanups bypass a trash. Needs a reason, and version 0.2 on every member. With feature level 9 it also
-applies to a cleanup that is due, claimed or a dead letter. It ends the wait for a retry; a dead letter stays one.
+count. Its cleanups bypass a trash. Needs a reason. It also applies to a cleanup that is due, claimed or a dead
+letter. It ends the wait for a retry; a dead letter stays one.
 """
 Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
 
@@ -182,12 +182,12 @@ class Cleanup(_message.Message):
     in_doubt: _builtins.bool
     """As in Resource. BatchSettle refuses VERDICT_NOW for it, with NOT_IN_GRACE."""
     locked: _builtins.bool
-    """A running program had locked it when its handler last looked. VERDICT_NOW overrules that. Since version 0.7."""
+    """A running program had locked it when its handler last looked. VERDICT_NOW overrules that."""
     erasure: _builtins.str
     """As in Resource."""
     erasure_id: _builtins.int
     """Only when CLEANED: the id of the erasure that this cleanup has completed, which covers all `steps`. 0 after any
-    other deletion, also by VERDICT_NOW. Since version 0.8.
+    other deletion, also by VERDICT_NOW.
     """
     @_builtins.property
     def spec(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -215,7 +215,7 @@ class Cleanup(_message.Message):
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The resource's labels. A node older than version 0.7 leaves them out once it is CLEANED."""
+        """The resource's labels."""
 
     def __init__(
         self,
@@ -679,9 +679,9 @@ class SettleItem(_message.Message):
     """The resource's revision. 0: any."""
     new_target: _builtins.str
     """Retarget: try again at this target, the Cleanup.new_target that was seen. The old target is not deleted. Needs
-    VERDICT_RETRY, a `generation`, and version 0.2 on every member. The item is refused when the node derives another
-    target (RESOURCE_CHANGED), another resource owns it (TARGET_IN_USE, TARGET_OVERLAPS), or an attempt may still be
-    running (RESOURCE_BEING_CLEANED). Empty: the target stays.
+    VERDICT_RETRY and a `generation`. The item is refused when the node derives another target (RESOURCE_CHANGED),
+    another resource owns it (TARGET_IN_USE, TARGET_OVERLAPS), or an attempt may still be running
+    (RESOURCE_BEING_CLEANED). Empty: the target stays.
     """
     def __init__(
         self,
@@ -861,8 +861,8 @@ class ResumeRequest(_message.Message):
     """
     end_wait: _builtins.bool
     """Only end the namespace's wait after a restore, which approves the deletion of things whose leases or tickets the
-    restore may have lost. The first minute of the wait stays. Not with `release_brake`. Since version 0.7,
-    `all_namespaces` ends the wait of every namespace.
+    restore may have lost. The first minute of the wait stays. Not with `release_brake`. `all_namespaces` ends the wait
+    of every namespace.
     """
     def __init__(
         self,
@@ -1080,11 +1080,11 @@ class PreviewRequest(_message.Message):
     """
     with_timers: _builtins.bool
     """Also list LIVE resources whose last lease is a timer or a ticket, and ends with its grace within that time. Their
-    `due_ms` is that end. Check `with_timers` in the answer: nodes before version 0.4 ignore this field.
+    `due_ms` is that end.
     """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Only resources bearing all of these labels, with these values. Ignored likewise."""
+        """Only resources bearing all of these labels, with these values."""
 
     def __init__(
         self,
@@ -1119,7 +1119,7 @@ class PreviewResponse(_message.Message):
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
     with_timers: _builtins.bool
-    """The request's `with_timers` was understood."""
+    """The request had `with_timers`."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -1134,7 +1134,7 @@ class PreviewResponse(_message.Message):
     @_builtins.property
     def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacePreview]:
         """The places whose files rows hold, and are cleaned in this namespace. Only on the first page of a request that has
-        `with_timers` and no `labels`. Since version 0.8.
+        `with_timers` and no `labels`.
         """
 
     def __init__(
@@ -1210,7 +1210,7 @@ class ListHandlersRequest(_message.Message):
 
     HOST_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """Only the workers of this host, and nothing but their handlers' names. A node older than version 0.5 ignores it."""
+    """Only the workers of this host, and nothing but their handlers' names."""
     def __init__(
         self,
         *,

@@ -154,7 +154,7 @@ class CleanupServiceServicer:
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), INVALID_ARGUMENT (verdict, reason, actor), FAILED_PRECONDITION
         (RESOURCE_CHANGED, RESOURCE_IN_USE, NOT_DEAD_LETTER: its state allows no such verdict, HOLD_CONFLICT,
-        RESOURCE_BEING_CLEANED: the cluster was restored, and waits; FEATURE_NOT_ENABLED).
+        RESOURCE_BEING_CLEANED: the cluster was restored, and waits).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -163,8 +163,7 @@ class CleanupServiceServicer:
     def BatchSettle(self, request, context):
         """Gives one verdict on many cleanups. Each item succeeds or fails by itself.
 
-        Errors: INVALID_ARGUMENT (items, verdict, reason, actor), FAILED_PRECONDITION (FEATURE_NOT_ENABLED); of an item:
-        those of Settle.
+        Errors: INVALID_ARGUMENT (items, verdict, reason, actor); of an item: those of Settle.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,7 +191,7 @@ class CleanupServiceServicer:
     def CloseBreaker(self, request, context):
         """Closes a handler's circuit breaker, so that its cleanups go on.
 
-        Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open; FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handler, reason).
+        Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open), INVALID_ARGUMENT (handler, reason).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -201,7 +200,7 @@ class CleanupServiceServicer:
     def SetFleetBrake(self, request, context):
         """Changes the given settings of the fleet's brake. ClusterService.GetStatus shows its state.
 
-        Errors: INVALID_ARGUMENT (holders_min, share; nothing given), FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+        Errors: INVALID_ARGUMENT (holders_min, share; nothing given).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -220,8 +219,6 @@ class CleanupServiceServicer:
     def ListHandlers(self, request, context):
         """Lists the leader's handlers with their workers, and the cleanups that wait for them. A grant for a part of the
         cluster sees only the name, `kind` and `per_host` of the handlers that it may use.
-
-        Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -233,7 +230,7 @@ class CleanupServiceServicer:
 
         It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
 
-        Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+        Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -53,13 +53,12 @@ class CleanupServiceStub:
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND), INVALID_ARGUMENT (verdict, reason, actor), FAILED_PRECONDITION
     (RESOURCE_CHANGED, RESOURCE_IN_USE, NOT_DEAD_LETTER: its state allows no such verdict, HOLD_CONFLICT,
-    RESOURCE_BEING_CLEANED: the cluster was restored, and waits; FEATURE_NOT_ENABLED).
+    RESOURCE_BEING_CLEANED: the cluster was restored, and waits).
     """
     BatchSettle: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.BatchSettleRequest, _cleanup_pb2.BatchSettleResponse]
     """Gives one verdict on many cleanups. Each item succeeds or fails by itself.
 
-    Errors: INVALID_ARGUMENT (items, verdict, reason, actor), FAILED_PRECONDITION (FEATURE_NOT_ENABLED); of an item:
-    those of Settle.
+    Errors: INVALID_ARGUMENT (items, verdict, reason, actor); of an item: those of Settle.
     """
     Pause: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.PauseRequest, _cleanup_pb2.PauseResponse]
     """Pauses cleanups in a namespace or in the whole cluster. Running attempts go on. Pausing twice is no error.
@@ -75,12 +74,12 @@ class CleanupServiceStub:
     CloseBreaker: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.CloseBreakerRequest, _cleanup_pb2.CloseBreakerResponse]
     """Closes a handler's circuit breaker, so that its cleanups go on.
 
-    Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open; FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handler, reason).
+    Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open), INVALID_ARGUMENT (handler, reason).
     """
     SetFleetBrake: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.SetFleetBrakeRequest, _cleanup_pb2.SetFleetBrakeResponse]
     """Changes the given settings of the fleet's brake. ClusterService.GetStatus shows its state.
 
-    Errors: INVALID_ARGUMENT (holders_min, share; nothing given), FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+    Errors: INVALID_ARGUMENT (holders_min, share; nothing given).
     """
     Preview: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.PreviewRequest, _cleanup_pb2.PreviewResponse]
     """Lists the cleanups that are running, or would run within a given time if nothing changed, each with its obstacle. A
@@ -91,8 +90,6 @@ class CleanupServiceStub:
     ListHandlers: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ListHandlersRequest, _cleanup_pb2.ListHandlersResponse]
     """Lists the leader's handlers with their workers, and the cleanups that wait for them. A grant for a part of the
     cluster sees only the name, `kind` and `per_host` of the handlers that it may use.
-
-    Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
     """
     AcceptStores: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.AcceptStoresRequest, _cleanup_pb2.AcceptStoresResponse]
     """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
@@ -100,7 +97,7 @@ class CleanupServiceStub:
 
     It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
 
-    Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+    Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
     """
     Approve: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ApproveRequest, _cleanup_pb2.ApproveResponse]
     """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
@@ -184,7 +181,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), INVALID_ARGUMENT (verdict, reason, actor), FAILED_PRECONDITION
         (RESOURCE_CHANGED, RESOURCE_IN_USE, NOT_DEAD_LETTER: its state allows no such verdict, HOLD_CONFLICT,
-        RESOURCE_BEING_CLEANED: the cluster was restored, and waits; FEATURE_NOT_ENABLED).
+        RESOURCE_BEING_CLEANED: the cluster was restored, and waits).
         """
 
     @_abc_1.abstractmethod
@@ -195,8 +192,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cleanup_pb2.BatchSettleResponse]:
         """Gives one verdict on many cleanups. Each item succeeds or fails by itself.
 
-        Errors: INVALID_ARGUMENT (items, verdict, reason, actor), FAILED_PRECONDITION (FEATURE_NOT_ENABLED); of an item:
-        those of Settle.
+        Errors: INVALID_ARGUMENT (items, verdict, reason, actor); of an item: those of Settle.
         """
 
     @_abc_1.abstractmethod
@@ -230,7 +226,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cleanup_pb2.CloseBreakerResponse]:
         """Closes a handler's circuit breaker, so that its cleanups go on.
 
-        Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open; FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handler, reason).
+        Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open), INVALID_ARGUMENT (handler, reason).
         """
 
     @_abc_1.abstractmethod
@@ -241,7 +237,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cleanup_pb2.SetFleetBrakeResponse]:
         """Changes the given settings of the fleet's brake. ClusterService.GetStatus shows its state.
 
-        Errors: INVALID_ARGUMENT (holders_min, share; nothing given), FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+        Errors: INVALID_ARGUMENT (holders_min, share; nothing given).
         """
 
     @_abc_1.abstractmethod
@@ -264,8 +260,6 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cleanup_pb2.ListHandlersResponse]:
         """Lists the leader's handlers with their workers, and the cleanups that wait for them. A grant for a part of the
         cluster sees only the name, `kind` and `per_host` of the handlers that it may use.
-
-        Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
         """
 
     @_abc_1.abstractmethod
@@ -279,7 +273,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
 
         It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
 
-        Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+        Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
         """
 
     @_abc_1.abstractmethod

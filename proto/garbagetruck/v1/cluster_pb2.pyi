@@ -132,7 +132,7 @@ class NodeStatus(_message.Message):
     memory_low: _builtins.bool
     """Its memory is almost used up."""
     disk_free_bytes: _builtins.int
-    """The free space on the disk of its data folder. 0: not reported, as before version 0.3."""
+    """The free space on the disk of its data folder. 0: not reported."""
     memory_bytes: _builtins.int
     """The memory that it uses. 0: not reported."""
     memory_limit_bytes: _builtins.int
@@ -259,7 +259,7 @@ Global___Space: _TypeAlias = Space  # noqa: Y015
 
 @_typing.final
 class Removed(_message.Message):
-    """The bytes that one handler has removed in one namespace since feature level 9."""
+    """The bytes that one handler has removed in one namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -339,7 +339,7 @@ class FleetBrakeStatus(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
-    """Whether it may engage. Also false while a member is too old for it."""
+    """Whether it may engage."""
     holders_min: _builtins.int
     """It engages if at least this many holders have lost leases by expiry or stopped renewing."""
     share: _builtins.float
@@ -456,7 +456,7 @@ class CleanupNotice(_message.Message):
     """`ends_ms` by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
     severity: _builtins.str
     """"critical": somebody must act tonight. "warning": somebody should look. "info": it is intended, or ends soon. The
-    alerts rank alike. Empty before version 0.5.
+    alerts rank alike.
     """
     keep_all: _builtins.str
     """For things in doubt after a restore: a pipe of commands that keeps them all. Else empty."""
@@ -565,7 +565,7 @@ class CleanupStatus(_message.Message):
     pause_reason: _builtins.str
     """Why the whole cluster is paused. Empty when it is not."""
     deleted: _builtins.int
-    """How many cleanups deleted their target, or found it gone after an earlier attempt. Version 0.1 did not count them."""
+    """How many cleanups deleted their target, or found it gone after an earlier attempt."""
     already_gone: _builtins.int
     """How many found nothing."""
     goes_on: _builtins.int
@@ -743,7 +743,7 @@ class ClusterBounds(_message.Message):
     history_mib_max: _builtins.int
     """MiB on each node for deletions, ended leases and the history of resources. From 64, the default, to 4,096."""
     keeps_mib_max: _builtins.int
-    """MiB on each node for the memory of keeps. Default 64; 0 in a cluster that was founded before version 0.3."""
+    """MiB on each node for the memory of keeps. A new cluster has 64."""
     def __init__(
         self,
         *,
@@ -893,11 +893,11 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warning_advice(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """For each of `warnings` that advises a command, that command without `garbagetruck`. Empty before version 0.4."""
+        """For each of `warnings` that advises a command, that command without `garbagetruck`."""
 
     @_builtins.property
     def quorum(self) -> Global___Quorum:
-        """The voters, and how many of them may fail. Absent before version 0.4."""
+        """The voters, and how many of them may fail."""
 
     @_builtins.property
     def critical_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -905,7 +905,7 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warning_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___WarningDetail]:
-        """One for each of `warnings`, for programs. Empty before version 0.7, and for a grant on a part of the cluster."""
+        """One for each of `warnings`, for programs. Empty for a grant on a part of the cluster."""
 
     def __init__(
         self,
@@ -1574,7 +1574,7 @@ class SetLimitsRequest(_message.Message):
     """
     keeps_mib_max: _builtins.int
     """MiB on each node for the memory of keeps, from 0 to 16,384. Lowering it forgets the oldest keeps, and 0 forgets
-    all. Needs version 0.3 on every member.
+    all.
     """
     def __init__(
         self,

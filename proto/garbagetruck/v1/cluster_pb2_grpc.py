@@ -130,7 +130,7 @@ class ClusterServiceServicer:
         of the same `request_id` waits for that snapshot, or gets its result.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
-        STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
+        STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -160,8 +160,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetLimits(self, request, context):
-        """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
-        member. Errors: INVALID_ARGUMENT.
+        """Sets the limits that are given. A limit below the present use ends no lease or hold. Errors: INVALID_ARGUMENT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

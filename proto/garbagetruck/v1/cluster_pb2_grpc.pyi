@@ -53,7 +53,7 @@ class ClusterServiceStub:
     of the same `request_id` waits for that snapshot, or gets its result.
 
     Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
-    STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
+    STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
     """
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListSnapshotsRequest, _cluster_pb2.ListSnapshotsResponse]
     """Lists the snapshots of all nodes in the storage, the most advanced first.
@@ -71,9 +71,7 @@ class ClusterServiceStub:
     STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY). They may come after some responses, too.
     """
     SetLimits: _aio.UnaryUnaryMultiCallable[_cluster_pb2.SetLimitsRequest, _cluster_pb2.SetLimitsResponse]
-    """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
-    member. Errors: INVALID_ARGUMENT.
-    """
+    """Sets the limits that are given. A limit below the present use ends no lease or hold. Errors: INVALID_ARGUMENT."""
     SaveSnapshot: _aio.UnaryStreamMultiCallable[_cluster_pb2.SaveSnapshotRequest, _cluster_pb2.SaveSnapshotResponse]
     """Sends a snapshot of the node's state, as a file that `snapshot restore` reads. It needs no storage. Errors:
     UNAVAILABLE (SNAPSHOT_NOT_TAKEN, OVERLOADED).
@@ -154,7 +152,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         of the same `request_id` waits for that snapshot, or gets its result.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
-        STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
+        STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
         """
 
     @_abc_1.abstractmethod
@@ -190,9 +188,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.SetLimitsRequest,
         context: _aio.ServicerContext[_cluster_pb2.SetLimitsRequest, _abc.Awaitable[_cluster_pb2.SetLimitsResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.SetLimitsResponse]:
-        """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
-        member. Errors: INVALID_ARGUMENT.
-        """
+        """Sets the limits that are given. A limit below the present use ends no lease or hold. Errors: INVALID_ARGUMENT."""
 
     @_abc_1.abstractmethod
     def SaveSnapshot(

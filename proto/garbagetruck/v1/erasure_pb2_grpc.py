@@ -8,7 +8,7 @@ from garbagetruck.v1 import erasure_pb2 as garbagetruck_dot_v1_dot_erasure__pb2
 
 class ErasureServiceStub:
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
-    the role that CleanupService.Settle needs, and feature level 13.
+    the role that CleanupService.Settle needs.
     """
 
     def __init__(self, channel):
@@ -36,7 +36,7 @@ class ErasureServiceStub:
 
 class ErasureServiceServicer:
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
-    the role that CleanupService.Settle needs, and feature level 13.
+    the role that CleanupService.Settle needs.
     """
 
     def Erase(self, request, context):
@@ -45,8 +45,8 @@ class ErasureServiceServicer:
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-        RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer;
-        OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
+        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
+        moment ago; STORAGE_AWAY: its name needs the history).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -66,7 +66,7 @@ class ErasureServiceServicer:
         erasure is stuck, and leaves a dead letter.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: it is not marked), INVALID_ARGUMENT (thing, reason, actor),
-        FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED, FEATURE_NOT_ENABLED).
+        FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -100,7 +100,7 @@ def add_ErasureServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class ErasureService:
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
-    the role that CleanupService.Settle needs, and feature level 13.
+    the role that CleanupService.Settle needs.
     """
 
     @staticmethod

@@ -14,7 +14,7 @@ GRPC_VERSION: str
 
 class ErasureServiceStub:
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
-    the role that CleanupService.Settle needs, and feature level 13.
+    the role that CleanupService.Settle needs.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -24,8 +24,8 @@ class ErasureServiceStub:
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
     FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-    RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer;
-    OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
+    RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
+    moment ago; STORAGE_AWAY: its name needs the history).
     """
     GetErasure: _aio.UnaryUnaryMultiCallable[_erasure_pb2.GetErasureRequest, _erasure_pb2.GetErasureResponse]
     """Reads an erasure, and may wait for its end.
@@ -37,12 +37,12 @@ class ErasureServiceStub:
     erasure is stuck, and leaves a dead letter.
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND: it is not marked), INVALID_ARGUMENT (thing, reason, actor),
-    FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED, FEATURE_NOT_ENABLED).
+    FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED).
     """
 
 class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
-    the role that CleanupService.Settle needs, and feature level 13.
+    the role that CleanupService.Settle needs.
     """
 
     @_abc_1.abstractmethod
@@ -56,8 +56,8 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-        RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer;
-        OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
+        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
+        moment ago; STORAGE_AWAY: its name needs the history).
         """
 
     @_abc_1.abstractmethod
@@ -81,7 +81,7 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
         erasure is stuck, and leaves a dead letter.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: it is not marked), INVALID_ARGUMENT (thing, reason, actor),
-        FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED, FEATURE_NOT_ENABLED).
+        FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED).
         """
 
 def add_ErasureServiceServicer_to_server(servicer: ErasureServiceServicer, server: _aio.Server) -> None: ...

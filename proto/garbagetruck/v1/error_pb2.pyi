@@ -164,8 +164,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Send it as a new call to another node. The Python client and the command line do.
     """
     ERROR_REASON_RESOURCE_HAS_OTHER_HOLDERS: _ErrorReason.ValueType  # 29
-    """One of several holders asked for `keep_resource` while a member is too old for that.
-    Remedy: Finish the upgrade, or call again after the others have released.
+    """Reserved. This version never sends it.
+    Remedy: None is needed.
     """
     ERROR_REASON_STORES_DIFFER: _ErrorReason.ValueType  # 95
     """A handler's stores cannot be accepted, because the voters do not all see the same ones.
@@ -241,9 +241,11 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Choose another, or remove that member first.
     """
     ERROR_REASON_FEATURE_NOT_ENABLED: _ErrorReason.ValueType  # 45
-    """Some members are too old for this call, and the message names them. Metadata, if the log refused it: `level`,
-    `needed`, `members` (separated by commas).
-    Remedy: Finish their upgrade (docs/operations/upgrading.md). A single such member can be removed instead.
+    """The cluster has not recorded yet that rows hold the files of this place. Or the call needs a feature level that
+    some members lack, and the message names them. Metadata, if the log refused it: `level`, `needed`, `members`
+    (separated by commas).
+    Remedy: For a place, try again, and see `status` if that lasts. Otherwise finish the upgrade
+    (docs/operations/upgrading.md).
     """
     ERROR_REASON_STORAGE_AWAY: _ErrorReason.ValueType  # 70
     """The node's storage does not answer.
@@ -287,8 +289,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
     """
     ERROR_REASON_NOT_IN_GRACE: _ErrorReason.ValueType  # 89
-    """`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. During an upgrade, also if it is
-    due already.
+    """`cleanup now` found nothing to erase: the resource has no cleanup, or is kept.
     Remedy: See `resource explain`. After a failure, use `cleanup retry`.
     """
     ERROR_REASON_HOST_IN_USE: _ErrorReason.ValueType  # 90
@@ -460,8 +461,8 @@ this.
 Remedy: Send it as a new call to another node. The Python client and the command line do.
 """
 ERROR_REASON_RESOURCE_HAS_OTHER_HOLDERS: ErrorReason.ValueType  # 29
-"""One of several holders asked for `keep_resource` while a member is too old for that.
-Remedy: Finish the upgrade, or call again after the others have released.
+"""Reserved. This version never sends it.
+Remedy: None is needed.
 """
 ERROR_REASON_STORES_DIFFER: ErrorReason.ValueType  # 95
 """A handler's stores cannot be accepted, because the voters do not all see the same ones.
@@ -537,9 +538,11 @@ ERROR_REASON_MEMBER_EXISTS: ErrorReason.ValueType  # 41
 Remedy: Choose another, or remove that member first.
 """
 ERROR_REASON_FEATURE_NOT_ENABLED: ErrorReason.ValueType  # 45
-"""Some members are too old for this call, and the message names them. Metadata, if the log refused it: `level`,
-`needed`, `members` (separated by commas).
-Remedy: Finish their upgrade (docs/operations/upgrading.md). A single such member can be removed instead.
+"""The cluster has not recorded yet that rows hold the files of this place. Or the call needs a feature level that
+some members lack, and the message names them. Metadata, if the log refused it: `level`, `needed`, `members`
+(separated by commas).
+Remedy: For a place, try again, and see `status` if that lasts. Otherwise finish the upgrade
+(docs/operations/upgrading.md).
 """
 ERROR_REASON_STORAGE_AWAY: ErrorReason.ValueType  # 70
 """The node's storage does not answer.
@@ -583,8 +586,7 @@ ERROR_REASON_NAMESPACE_NOT_EMPTY: ErrorReason.ValueType  # 88
 Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
 """
 ERROR_REASON_NOT_IN_GRACE: ErrorReason.ValueType  # 89
-"""`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. During an upgrade, also if it is
-due already.
+"""`cleanup now` found nothing to erase: the resource has no cleanup, or is kept.
 Remedy: See `resource explain`. After a failure, use `cleanup retry`.
 """
 ERROR_REASON_HOST_IN_USE: ErrorReason.ValueType  # 90

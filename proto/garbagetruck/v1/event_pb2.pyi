@@ -251,9 +251,7 @@ class _CleanupOutcome:
 class _CleanupOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CleanupOutcome.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CLEANUP_OUTCOME_UNSPECIFIED: _CleanupOutcome.ValueType  # 0
-    """Before the end: no attempt was made yet. After it: the target was deleted or already gone, and nobody knows which,
-    or a member was too old to record it.
-    """
+    """Before the end: no attempt was made yet. After it: the target was deleted or already gone, and nobody knows which."""
     CLEANUP_OUTCOME_DELETED: _CleanupOutcome.ValueType  # 1
     """A handler removed it. With `trash_until_wall_ms`, it can be restored until then."""
     CLEANUP_OUTCOME_ALREADY_GONE: _CleanupOutcome.ValueType  # 2
@@ -275,9 +273,7 @@ class CleanupOutcome(_CleanupOutcome, metaclass=_CleanupOutcomeEnumTypeWrapper):
     """How a cleanup ended, or what its handler said last while it is not over. Later versions may add values."""
 
 CLEANUP_OUTCOME_UNSPECIFIED: CleanupOutcome.ValueType  # 0
-"""Before the end: no attempt was made yet. After it: the target was deleted or already gone, and nobody knows which,
-or a member was too old to record it.
-"""
+"""Before the end: no attempt was made yet. After it: the target was deleted or already gone, and nobody knows which."""
 CLEANUP_OUTCOME_DELETED: CleanupOutcome.ValueType  # 1
 """A handler removed it. With `trash_until_wall_ms`, it can be restored until then."""
 CLEANUP_OUTCOME_ALREADY_GONE: CleanupOutcome.ValueType  # 2

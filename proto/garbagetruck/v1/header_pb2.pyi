@@ -104,9 +104,7 @@ class ResponseHeader(_message.Message):
     Ignore answers with a lower incarnation than you have seen. 0: the node does not know it yet.
     """
     feature_level: _builtins.int
-    """The feature level that the cluster uses. 0 from a node of version 0.1, which ignores request fields that it does
-    not know: check this before you send a field that needs a level.
-    """
+    """The feature level that the cluster uses."""
     def __init__(
         self,
         *,

@@ -39,7 +39,7 @@ class _HistoryOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Histor
     HISTORY_OUTCOME_ABANDONED: _HistoryOutcome.ValueType  # 5
     """An operator discarded the cleanup, or had the resource forgotten. The target may still exist."""
     HISTORY_OUTCOME_UNREPORTED: _HistoryOutcome.ValueType  # 6
-    """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
+    """Deleted or already gone: an earlier attempt may have deleted it."""
 
 class HistoryOutcome(_HistoryOutcome, metaclass=_HistoryOutcomeEnumTypeWrapper):
     """How a cleanup ended."""
@@ -57,7 +57,7 @@ HISTORY_OUTCOME_KEPT: HistoryOutcome.ValueType  # 4
 HISTORY_OUTCOME_ABANDONED: HistoryOutcome.ValueType  # 5
 """An operator discarded the cleanup, or had the resource forgotten. The target may still exist."""
 HISTORY_OUTCOME_UNREPORTED: HistoryOutcome.ValueType  # 6
-"""Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
+"""Deleted or already gone: an earlier attempt may have deleted it."""
 Global___HistoryOutcome: _TypeAlias = HistoryOutcome  # noqa: Y015
 
 class _HistoryCause:
@@ -67,7 +67,7 @@ class _HistoryCause:
 class _HistoryCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HistoryCause.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     HISTORY_CAUSE_UNSPECIFIED: _HistoryCause.ValueType  # 0
-    """Not known: it was not recorded, as before version 0.4, or the answering node does not know it."""
+    """Not known: it was not recorded, or the answering node does not know it."""
     HISTORY_CAUSE_RELEASED: _HistoryCause.ValueType  # 1
     """The last holder released its lease, or closed its session."""
     HISTORY_CAUSE_EXPIRED: _HistoryCause.ValueType  # 2
@@ -93,7 +93,7 @@ class HistoryCause(_HistoryCause, metaclass=_HistoryCauseEnumTypeWrapper):
     """Why a cleanup came about, or was given up."""
 
 HISTORY_CAUSE_UNSPECIFIED: HistoryCause.ValueType  # 0
-"""Not known: it was not recorded, as before version 0.4, or the answering node does not know it."""
+"""Not known: it was not recorded, or the answering node does not know it."""
 HISTORY_CAUSE_RELEASED: HistoryCause.ValueType  # 1
 """The last holder released its lease, or closed its session."""
 HISTORY_CAUSE_EXPIRED: HistoryCause.ValueType  # 2
@@ -293,9 +293,7 @@ class ListHistoryRequest(_message.Message):
 
     @_builtins.property
     def causes(self) -> _containers.RepeatedScalarFieldContainer[Global___HistoryCause.ValueType]:
-        """Only those with one of these causes; UNSPECIFIED chooses those whose cause is not known. Check `with_causes` in
-        each answer: nodes before version 0.4 ignore this field.
-        """
+        """Only those with one of these causes; UNSPECIFIED chooses those whose cause is not known."""
 
     def __init__(
         self,
@@ -345,7 +343,7 @@ class ListHistoryResponse(_message.Message):
     limited_by_grant: _builtins.bool
     """The caller's grant covers only a part of what was asked for, and rows of the rest are left out."""
     with_causes: _builtins.bool
-    """The answering node knows causes, reasons and sizes, and has applied the request's `causes`."""
+    """Always true: the rows have causes, reasons and sizes, and the request's `causes` were applied."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""

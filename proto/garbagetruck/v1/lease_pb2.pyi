@@ -125,7 +125,7 @@ class Lease(_message.Message):
     ended_ms: _builtins.int
     """When it ended, in cluster time. 0 while active."""
     created_ms: _builtins.int
-    """When it was acquired, in cluster time. 0: not known, as for leases that ended under an older version."""
+    """When it was acquired, in cluster time. 0: not known."""
     renewed_ms: _builtins.int
     """The cluster time of its acquire, its or its session's last renewal, or the last restore, whichever is latest.
     `ttl_ms` after that it ends, unless it is renewed again. 0 when ended.
@@ -150,11 +150,11 @@ class Lease(_message.Message):
     not be cleaned. See AcquireRequest.unkeep.
     """
     generation: _builtins.int
-    """Only in the answer to an acquire: the generation of its resource. 0: the cluster is older than version 0.3."""
+    """Only in the answer to an acquire: the generation of its resource."""
     kind: _builtins.str
     """"heartbeat": a program renews it, or its session. "timer": it is meant to run out; a renewal with a TTL of up to an
-    hour makes it a heartbeat. "ticket": see TemporaryService. Empty: the node is older than version 0.5, or the lease
-    ended under such a version.
+    hour makes it a heartbeat. "ticket": see TemporaryService. Empty: the lease has ended, and its kind was not
+    recorded.
     """
     grace_warning: _builtins.str
     """Only in the answer to an acquire whose `grace_ms` has no effect, because the namespace's is longer: a sentence that
@@ -162,7 +162,7 @@ class Lease(_message.Message):
     """
     set_aside: _builtins.bool
     """Its resource is being erased, and the erasure does not wait for this ticket or long timer. It protects again if the
-    erasure is cancelled. Set by GetLease, ListLeases and the reads of resources. Since version 0.8.
+    erasure is cancelled. Set by GetLease, ListLeases and the reads of resources.
     """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -277,8 +277,8 @@ class AcquireRequest(_message.Message):
     existing: _builtins.bool
     """Only if the cluster tracks a resource of exactly this name, or remembers that it was kept: NOT_FOUND
     (RESOURCE_NOT_FOUND) otherwise, and nothing is created. For readers, whose lease under a slightly different name
-    would protect nothing. Needs version 0.2 on every member. If the name is the path or URL of a file that rows hold,
-    and no cleanup is given, a missing resource is created, and only protects that file.
+    would protect nothing. If the name is the path or URL of a file that rows hold, and no cleanup is given, a missing
+    resource is created, and only protects that file.
     """
     unkeep: _builtins.bool
     """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary
@@ -289,19 +289,17 @@ class AcquireRequest(_message.Message):
     generation: _builtins.int
     """Only if the resource is still in this generation (Lease.generation), and nothing of it can have been deleted:
     NOT_FOUND (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes
-    its resource back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it,
-    and answers without a generation. Once for each of the holder's leases that expired in this generation, no alarm,
-    quota or rate refuses it. If the resource was forgotten because rows hold its file, and the file is still there,
-    the lease is granted on a resource that only protects, and the answer repeats this generation. 0: any.
+    its resource back after its lease expired. Not together with `unkeep`. Once for each of the holder's leases that
+    expired in this generation, no alarm, quota or rate refuses it. If the resource was forgotten because rows hold its
+    file, and the file is still there, the lease is granted on a resource that only protects, and the answer repeats
+    this generation. 0: any.
     """
     unique_request_id: _builtins.bool
     """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease
     can then be released without its id: see BatchReleaseRequest.acquire_request_ids.
     """
     unkeep_all: _builtins.bool
-    """As `unkeep`, but it also ends the keeps that this namespace made under other names. Send `unkeep` with it, which
-    does the same on a node that does not know this field.
-    """
+    """As `unkeep`, but it also ends the keeps that this namespace made under other names."""
     lost_generation: _builtins.int
     """The holder had a lease in this generation, and a restore has lost it. Earlier resources of this name, or with these
     targets, had ended by then. So while the namespace waits after the restore, they are forgotten without a cleanup,
@@ -331,14 +329,12 @@ class AcquireRequest(_message.Message):
 
     @_builtins.property
     def cleanups(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
-        """In place of `cleanup`: up to 8 cleanups, which run in this order. None begins before all earlier ones are done.
-        Needs version 0.2 on every member.
-        """
+        """In place of `cleanup`: up to 8 cleanups, which run in this order. None begins before all earlier ones are done."""
 
     @_builtins.property
     def root(self) -> Global___SeenRoot:
         """For a new temporary thing on a disk: the root in which the caller is about to make it. INVALID_ARGUMENT if the
-        cleanup points elsewhere; then ask TemporaryService.FindFolder again. A node older than version 0.5 ignores it.
+        cleanup points elsewhere; then ask TemporaryService.FindFolder again.
         """
 
     def __init__(
@@ -527,9 +523,7 @@ class AcquireItem(_message.Message):
     existing: _builtins.bool
     """As in AcquireRequest."""
     request_id: _builtins.str
-    """In place of the batch's: the item may then be repeated by itself, or in another batch. Needs version 0.2 on every
-    member.
-    """
+    """In place of the batch's: the item may then be repeated by itself, or in another batch."""
     unkeep: _builtins.bool
     """As in AcquireRequest."""
     generation: _builtins.int
@@ -890,21 +884,19 @@ class ReleaseRequest(_message.Message):
     """The lease, 1 to 64 bytes."""
     keep_resource: _builtins.bool
     """Makes the resource permanent. Other leases on it go on, and it is removed with the last one. The cluster remembers
-    the keep (ClusterStatus.keeps), and cleans none of its targets until an acquire with `unkeep`. While a member is of
-    version 0.1, only the last holder may keep (RESOURCE_HAS_OTHER_HOLDERS), and a resource with a hold cannot be kept
-    (HOLD_CONFLICT).
+    the keep (ClusterStatus.keeps), and cleans none of its targets until an acquire with `unkeep`.
     """
     on_behalf: _builtins.bool
     """The caller is not the holder, which may rely on the lease until its deadline. The lease ends now, and the cleanup
-    waits as if it had expired then. Without effect until every member has version 0.2.
+    waits as if it had expired then.
     """
     moved_away: _builtins.bool
     """The holder has seen that the thing's name is gone, because a program renamed or removed it. If the cleanup then
-    finds nothing, that does not count for `finds_nothing`. Without effect until every member has version 0.5.
+    finds nothing, that does not count for `finds_nothing`.
     """
     kept_as: _builtins.bool
     """With `moved_away`: the holder has renamed it to a name whose keep is recorded. A cleanup that then finds nothing
-    gets no row in the history or the record of deletions. Without effect until every member has version 0.6.
+    gets no row in the history or the record of deletions.
     """
     def __init__(
         self,

@@ -109,7 +109,7 @@ class LeaseServiceServicer:
         """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
         handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
 
-        Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
+        Errors of the whole call: as for BatchAcquire.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

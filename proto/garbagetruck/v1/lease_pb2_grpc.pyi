@@ -38,7 +38,7 @@ class LeaseServiceStub:
     """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
     handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
 
-    Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
+    Errors of the whole call: as for BatchAcquire.
     """
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
     """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
@@ -127,7 +127,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
         handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
 
-        Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
+        Errors of the whole call: as for BatchAcquire.
         """
 
     @_abc_1.abstractmethod

@@ -149,9 +149,7 @@ class CleanupSettings(_message.Message):
     Default 2,000.
     """
     attempts_max: _builtins.int
-    """After how many failed attempts a cleanup is a dead letter, 1 to 1,000. Default 100; 8 in namespaces that were
-    created by version 0.1.
-    """
+    """After how many failed attempts a cleanup is a dead letter, 1 to 1,000. Default 100."""
     retry_delay_ms_min: _builtins.int
     """The delay before the second attempt, in milliseconds, 10 to 86,400,000 (a day); it doubles for each one after.
     Default 1,000.
@@ -162,12 +160,12 @@ class CleanupSettings(_message.Message):
     """
     silence_wait_ms: _builtins.int
     """How long a session that has had a stream outlives its TTL, unless that stream's close has shown an exit. In
-    milliseconds, 0 to 31,536,000,000 (a year). Default 3,600,000 (an hour). Needs version 0.6 on every node.
+    milliseconds, 0 to 31,536,000,000 (a year). Default 3,600,000 (an hour).
     """
     scratch_grace_ms: _builtins.int
     """It shortens `grace_ms_min` for a temporary thing that only its maker has leased, once that has released it. In
     milliseconds, 0 to 31,536,000,000 (a year). It is absent by default, and after a request that raises `grace_ms_min`
-    without giving it again. Needs version 0.6 on every node.
+    without giving it again.
     """
     def __init__(
         self,
@@ -265,8 +263,8 @@ class Brake(_message.Message):
     window_ms: _builtins.int
     """How long expiries count, in milliseconds, 1,000 to 86,400,000. Default 60,000."""
     wait_ms_max: _builtins.int
-    """How long it waits for missing holders, in milliseconds, 1,000 to 31,536,000,000 (a year). Default 86,400,000 (a day).
-    Needs version 0.2 on every node.
+    """How long it waits for missing holders, in milliseconds, 1,000 to 31,536,000,000 (a year). Default 86,400,000 (a
+    day).
     """
     def __init__(
         self,

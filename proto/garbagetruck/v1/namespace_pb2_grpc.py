@@ -72,8 +72,8 @@ class NamespaceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Removes a namespace that has no resource and no session. Needs version 0.2 on every node. Errors: INVALID_ARGUMENT
-        ("default"), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
+        """Removes a namespace that has no resource and no session. Errors: INVALID_ARGUMENT ("default"), NOT_FOUND
+        (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,8 +34,8 @@ class NamespaceServiceStub:
     RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: too many namespaces).
     """
     Delete: _aio.UnaryUnaryMultiCallable[_namespace_pb2.NamespaceServiceDeleteRequest, _namespace_pb2.NamespaceServiceDeleteResponse]
-    """Removes a namespace that has no resource and no session. Needs version 0.2 on every node. Errors: INVALID_ARGUMENT
-    ("default"), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
+    """Removes a namespace that has no resource and no session. Errors: INVALID_ARGUMENT ("default"), NOT_FOUND
+    (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
     """
 
 class NamespaceServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -82,8 +82,8 @@ class NamespaceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _namespace_pb2.NamespaceServiceDeleteRequest,
         context: _aio.ServicerContext[_namespace_pb2.NamespaceServiceDeleteRequest, _abc.Awaitable[_namespace_pb2.NamespaceServiceDeleteResponse]],
     ) -> _abc.Awaitable[_namespace_pb2.NamespaceServiceDeleteResponse]:
-        """Removes a namespace that has no resource and no session. Needs version 0.2 on every node. Errors: INVALID_ARGUMENT
-        ("default"), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
+        """Removes a namespace that has no resource and no session. Errors: INVALID_ARGUMENT ("default"), NOT_FOUND
+        (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
         """
 
 def add_NamespaceServiceServicer_to_server(servicer: NamespaceServiceServicer, server: _aio.Server) -> None: ...

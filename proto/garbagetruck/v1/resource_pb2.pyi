@@ -221,13 +221,13 @@ class Resource(_message.Message):
     it. Of several `steps`, the latest. 0: nothing went into a trash.
     """
     in_doubt: _builtins.bool
-    """A restore may have lost its keep, so it is not cleaned until an operator says so. Since version 0.6."""
+    """A restore may have lost its keep, so it is not cleaned until an operator says so."""
     only_protects: _builtins.bool
     """It only protects `target`, a file that rows hold. It has no `cleanup`, and is forgotten after its last lease and
-    hold. Since version 0.8.
+    hold.
     """
     erasure: _builtins.str
-    """It is marked for erasure: by whom and why, in a phrase for people. Empty: it is not, or no longer. Since version 0.8."""
+    """It is marked for erasure: by whom and why, in a phrase for people. Empty: it is not, or no longer."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
@@ -260,7 +260,7 @@ class Resource(_message.Message):
 
     @_builtins.property
     def expected_end(self) -> Global___ExpectedEnd:
-        """When its cleanup is expected, and why. Absent once it is CLEANED, and before version 0.4."""
+        """When its cleanup is expected, and why. Absent once it is CLEANED."""
 
     def __init__(
         self,
@@ -336,7 +336,7 @@ class ExpectedEnd(_message.Message):
     asks_first: _builtins.str
     """Whom the cleanup asks before it deletes anything, in words such as "the database". The answer may keep the resource,
     or postpone its cleanup. Empty: the answering node knows of nobody. If only a later one of several cleanups asks,
-    only `description` says so. Since version 0.8.
+    only `description` says so.
     """
     def __init__(
         self,
@@ -541,7 +541,7 @@ class ListResourcesRequest(_message.Message):
     """Only resources whose name begins with this."""
     search: _builtins.str
     """Only resources that have this text in their name, in a label (written "key=value") or in the holder of an active
-    lease. Case and Unicode form are ignored. Check `searched` in each answer: nodes before version 0.3 ignore this field.
+    lease. Case and Unicode form are ignored.
     """
     with_leases: _builtins.bool
     """Fill `leases` of each resource with up to three, those whose holder matches `search` first."""
@@ -587,7 +587,7 @@ class ListResourcesResponse(_message.Message):
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
     searched: _builtins.int
-    """How many resources this page compared with `search`. If it is 0 and the page has resources, they were not searched."""
+    """How many resources this page compared with `search`."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -638,7 +638,7 @@ class HoldRequest(_message.Message):
     """Why, for people, at most 1,024 bytes."""
     duration_ms: _builtins.int
     """The hold ends by itself after this many milliseconds of cluster time, at most ten years, and the resource's grace
-    follows it. 0: it stays until Unhold. Check `timed` in the answer: nodes before version 0.4 ignore this field.
+    follows it. 0: it stays until Unhold.
     """
     def __init__(
         self,
@@ -673,7 +673,7 @@ class HoldResponse(_message.Message):
     revision: _builtins.int
     """The resource's revision with it."""
     timed: _builtins.bool
-    """The request's `duration_ms` was understood."""
+    """The request had a `duration_ms`."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -845,7 +845,7 @@ class ExplainRequest(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes. If nothing is known of that name, it may also be the absolute path, the
     URL, or the target of a thing that the namespace tracks, has cleaned or keeps, or of a file
-    in a place whose files rows hold. Since version 0.8.
+    in a place whose files rows hold.
     """
     generation: _builtins.int
     """Which generation: only the latest is remembered. 0: whichever that is."""
@@ -895,7 +895,7 @@ class ExplainResponse(_message.Message):
     """When it was kept, to the second, in milliseconds since 1970. For people only. 0: not known."""
     owner: _builtins.str
     """The name of another resource that has, or had, the requested path or URL as its target, or a folder above it. Empty:
-    there is none, or its name is not remembered. Since version 0.8.
+    there is none, or its name is not remembered.
     """
     is_by_target: _builtins.bool
     """No resource has the requested name, so this answer is about the thing at that path or URL, and about its `owner`."""
@@ -924,7 +924,7 @@ class ExplainResponse(_message.Message):
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileRows]:
         """What a database says of each of the thing's targets that is in or around a place whose files rows hold. `summary`
-        says it, too. Since version 0.8.
+        says it, too.
         """
 
     def __init__(
@@ -1154,7 +1154,7 @@ class InspectTargetsResponse(_message.Message):
 
     @_builtins.property
     def in_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The positions of the targets in a place whose files rows hold, so that the database was asked. Since version 0.8."""
+        """The positions of the targets in a place whose files rows hold, so that the database was asked."""
 
     @_builtins.property
     def held_by_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1205,7 +1205,7 @@ class Obstacle(_message.Message):
     """When it ends by itself, in cluster time. 0: not by itself."""
     @_builtins.property
     def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The commands that remove it, without `garbagetruck` and the resource's name. Empty before version 0.4."""
+        """The commands that remove it, without `garbagetruck` and the resource's name."""
 
     def __init__(
         self,

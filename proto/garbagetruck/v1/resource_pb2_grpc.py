@@ -89,7 +89,7 @@ class ResourceServiceServicer:
         """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
+        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,8 +108,8 @@ class ResourceServiceServicer:
         """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
         end with the reason "resource_forgotten".
 
-        Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
-        UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+        Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED,
+        HOLD_CONFLICT).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -129,7 +129,7 @@ class ResourceServiceServicer:
         """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
         keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
-        Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+        Errors: INVALID_ARGUMENT (age_ms).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,7 +34,7 @@ class ResourceServiceStub:
     """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-    RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
+    RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
     """
     Unhold: _aio.UnaryUnaryMultiCallable[_resource_pb2.UnholdRequest, _resource_pb2.UnholdResponse]
     """Removes a hold. An orphan without holds is cleaned as if it had never had one.
@@ -45,8 +45,8 @@ class ResourceServiceStub:
     """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
     end with the reason "resource_forgotten".
 
-    Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
-    UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+    Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED,
+    HOLD_CONFLICT).
     """
     Explain: _aio.UnaryUnaryMultiCallable[_resource_pb2.ExplainRequest, _resource_pb2.ExplainResponse]
     """Says why a resource was, was not, or will be cleaned. The cluster remembers failures and operators' decisions for
@@ -58,7 +58,7 @@ class ResourceServiceStub:
     """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
     keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
-    Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+    Errors: INVALID_ARGUMENT (age_ms).
     """
     InspectTargets: _aio.UnaryUnaryMultiCallable[_resource_pb2.InspectTargetsRequest, _resource_pb2.InspectTargetsResponse]
     """Says whether the cluster tracks or keeps what each of these cleanups would delete, in any namespace. It changes
@@ -108,7 +108,7 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
+        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
         """
 
     @_abc_1.abstractmethod
@@ -131,8 +131,8 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
         end with the reason "resource_forgotten".
 
-        Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
-        UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+        Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED,
+        HOLD_CONFLICT).
         """
 
     @_abc_1.abstractmethod
@@ -156,7 +156,7 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
         keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
-        Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+        Errors: INVALID_ARGUMENT (age_ms).
         """
 
     @_abc_1.abstractmethod

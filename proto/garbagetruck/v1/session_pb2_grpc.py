@@ -108,7 +108,7 @@ class SessionServiceServicer:
         It has if the client's side closes a stream that has no deadline, while heartbeats were on time and none follows.
         So keep it open until its successor has answered.
 
-        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,10 +125,9 @@ class SessionServiceServicer:
 
     def CloseSilentSession(self, request, context):
         """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
-        wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+        wait for a writer still protect its things. Closing a closed session is no error.
 
-        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
-        FEATURE_NOT_ENABLED below level 12).
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -48,7 +48,7 @@ class SessionServiceStub:
     It has if the client's side closes a stream that has no deadline, while heartbeats were on time and none follows.
     So keep it open until its successor has answered.
 
-    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
+    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED).
     """
     CloseSession: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseSessionRequest, _session_pb2.CloseSessionResponse]
     """Closes a session and releases all its leases. Closing a closed session is no error.
@@ -57,10 +57,9 @@ class SessionServiceStub:
     """
     CloseSilentSession: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseSilentSessionRequest, _session_pb2.CloseSilentSessionResponse]
     """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
-    wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+    wait for a writer still protect its things. Closing a closed session is no error.
 
-    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
-    FEATURE_NOT_ENABLED below level 12).
+    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired).
     """
     GetSession: _aio.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]
     """Reads one session, also for some time after it ended.
@@ -131,7 +130,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         It has if the client's side closes a stream that has no deadline, while heartbeats were on time and none follows.
         So keep it open until its successor has answered.
 
-        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED).
         """
 
     @_abc_1.abstractmethod
@@ -152,10 +151,9 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_session_pb2.CloseSilentSessionRequest, _abc.Awaitable[_session_pb2.CloseSilentSessionResponse]],
     ) -> _abc.Awaitable[_session_pb2.CloseSilentSessionResponse]:
         """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
-        wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+        wait for a writer still protect its things. Closing a closed session is no error.
 
-        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
-        FEATURE_NOT_ENABLED below level 12).
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired).
         """
 
     @_abc_1.abstractmethod

@@ -43,9 +43,7 @@ class Place(_message.Message):
     path: _builtins.str
     """Relative to `root`, with slashes. Only a prefix in a bucket ends with one. Without a root, the absolute path."""
     root_id: _builtins.str
-    """The content of `.garbagetruck-fence-id`. With `az://`, it is "object-store", and a client should send that. A node
-    or client before version 0.8 takes such a URL for a path, and this id makes it refuse the place.
-    """
+    """The content of `.garbagetruck-fence-id`. With `az://`, it is "object-store", and a client should send that."""
     host: _builtins.str
     """The content of `.garbagetruck-host`."""
     handler: _builtins.str
@@ -336,7 +334,7 @@ class KeepRequest(_message.Message):
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """For the keep's row in the history, as in AcquireRequest. Without effect until every member has version 0.6."""
+        """For the keep's row in the history, as in AcquireRequest."""
 
     def __init__(
         self,

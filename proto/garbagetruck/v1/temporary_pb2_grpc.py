@@ -74,20 +74,20 @@ class TemporaryServiceServicer:
     def Keep(self, request, context):
         """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
         owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
-        root, is no error. Needs feature level 10.
+        root, is no error.
 
         Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
-        folder; FEATURE_NOT_ENABLED).
+        folder).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
+        """Makes a ticket, which protects a thing for a time without any renewal.
 
-        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
-        place whose files rows hold, a ticket that would protect nothing is refused.
+        Errors: as for FindOwner; RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a place whose files rows hold, a ticket that
+        would protect nothing is refused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

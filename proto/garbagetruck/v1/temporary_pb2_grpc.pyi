@@ -35,16 +35,16 @@ class TemporaryServiceStub:
     Keep: _aio.UnaryUnaryMultiCallable[_temporary_pb2.KeepRequest, _temporary_pb2.KeepResponse]
     """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
     owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
-    root, is no error. Needs feature level 10.
+    root, is no error.
 
     Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
-    folder; FEATURE_NOT_ENABLED).
+    folder).
     """
     HandOver: _aio.UnaryUnaryMultiCallable[_temporary_pb2.HandOverRequest, _temporary_pb2.HandOverResponse]
-    """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
+    """Makes a ticket, which protects a thing for a time without any renewal.
 
-    Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
-    place whose files rows hold, a ticket that would protect nothing is refused.
+    Errors: as for FindOwner; RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a place whose files rows hold, a ticket that
+    would protect nothing is refused.
     """
     EndTicket: _aio.UnaryUnaryMultiCallable[_temporary_pb2.EndTicketRequest, _temporary_pb2.EndTicketResponse]
     """Ends a ticket. Any client of its namespace may. A ticket that has ended, or is not known, is no error.
@@ -91,10 +91,10 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_temporary_pb2.KeepResponse]:
         """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
         owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
-        root, is no error. Needs feature level 10.
+        root, is no error.
 
         Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
-        folder; FEATURE_NOT_ENABLED).
+        folder).
         """
 
     @_abc_1.abstractmethod
@@ -103,10 +103,10 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _temporary_pb2.HandOverRequest,
         context: _aio.ServicerContext[_temporary_pb2.HandOverRequest, _abc.Awaitable[_temporary_pb2.HandOverResponse]],
     ) -> _abc.Awaitable[_temporary_pb2.HandOverResponse]:
-        """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
+        """Makes a ticket, which protects a thing for a time without any renewal.
 
-        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
-        place whose files rows hold, a ticket that would protect nothing is refused.
+        Errors: as for FindOwner; RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a place whose files rows hold, a ticket that
+        would protect nothing is refused.
         """
 
     @_abc_1.abstractmethod

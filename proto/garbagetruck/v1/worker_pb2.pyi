@@ -138,7 +138,7 @@ class PollRequest(_message.Message):
     """Whether it answers every OBSERVE task with "not-observed". Most are then left out while it is sent tasks ahead."""
     knows_erasures: _builtins.bool
     """Whether it honours `Task.is_final`. Without this, a worker with a `host` is given no erasure unless it
-    `observes_nothing`, because it may be an earlier version of `garbagetruck worker --root`, which leaves copies.
+    `observes_nothing`, because it may leave copies.
     """
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -257,8 +257,8 @@ class Task(_message.Message):
     so many milliseconds. Absent if an operator has ordered the cleanup.
     """
     founded_ms: _builtins.int
-    """CLEAN: when the cluster was founded, in milliseconds since 1970. 0: not known, as before version 0.7. A cluster
-    that is founded again with the same id begins with low tokens, so a worker that stores tokens then forgets them.
+    """CLEAN: when the cluster was founded, in milliseconds since 1970. 0: not known. A cluster that is founded again with
+    the same id begins with low tokens, so a worker that stores tokens then forgets them.
     """
     orphaned_for_ms: _builtins.int
     """OBSERVE: the last lease of this temporary thing ended so many milliseconds ago. If it is a folder that has changed

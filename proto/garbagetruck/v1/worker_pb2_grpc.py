@@ -17,7 +17,7 @@ class WorkerServiceStub:
     They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
     second, and then gets no more than its `concurrency` again.
 
-    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
+    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, UNAVAILABLE.
     """
 
     def __init__(self, channel):
@@ -54,7 +54,7 @@ class WorkerServiceServicer:
     They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
     second, and then gets no more than its `concurrency` again.
 
-    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
+    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, UNAVAILABLE.
     """
 
     def Poll(self, request, context):
@@ -77,8 +77,8 @@ class WorkerServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Answer(self, request, context):
-        """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
-        be answered to a later leader, until its time is over.
+        """Reports how tasks ended. An answer to a task that is over is ignored. A CLEAN task may also be answered to a later
+        leader, until its time is over.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +121,7 @@ class WorkerService:
     They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
     second, and then gets no more than its `concurrency` again.
 
-    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
+    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, UNAVAILABLE.
     """
 
     @staticmethod

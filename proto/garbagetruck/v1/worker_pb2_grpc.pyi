@@ -23,7 +23,7 @@ class WorkerServiceStub:
     They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
     second, and then gets no more than its `concurrency` again.
 
-    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
+    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, UNAVAILABLE.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -38,8 +38,8 @@ class WorkerServiceStub:
     Begin: _aio.UnaryUnaryMultiCallable[_worker_pb2.BeginRequest, _worker_pb2.BeginResponse]
     """Asks for permission to run CLEAN tasks. A worker must not touch a target without it."""
     Answer: _aio.UnaryUnaryMultiCallable[_worker_pb2.AnswerRequest, _worker_pb2.AnswerResponse]
-    """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
-    be answered to a later leader, until its time is over.
+    """Reports how tasks ended. An answer to a task that is over is ignored. A CLEAN task may also be answered to a later
+    leader, until its time is over.
     """
 
 class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -53,7 +53,7 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
     They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
     second, and then gets no more than its `concurrency` again.
 
-    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
+    Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, UNAVAILABLE.
     """
 
     @_abc_1.abstractmethod
@@ -84,8 +84,8 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.AnswerRequest,
         context: _aio.ServicerContext[_worker_pb2.AnswerRequest, _abc.Awaitable[_worker_pb2.AnswerResponse]],
     ) -> _abc.Awaitable[_worker_pb2.AnswerResponse]:
-        """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
-        be answered to a later leader, until its time is over.
+        """Reports how tasks ended. An answer to a task that is over is ignored. A CLEAN task may also be answered to a later
+        leader, until its time is over.
         """
 
 def add_WorkerServiceServicer_to_server(servicer: WorkerServiceServicer, server: _aio.Server) -> None: ...
