@@ -94,7 +94,6 @@ def test_the_wheel_holds_the_api_and_its_stubs(wheel: Path) -> None:
 def unpacked_sdist(source: Path, tmp_path: Path) -> Path:
     sdist = build("sdist", source, tmp_path / "sdist")
     with tarfile.open(sdist) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
         archive.extractall(tmp_path / "unpacked")
     (unpacked,) = (tmp_path / "unpacked").iterdir()
     return unpacked
@@ -197,7 +196,7 @@ def test_client_imports_only_what_the_light_wheel_brings(light_folder: Path) -> 
 
 
 @pytest.mark.parametrize(
-    "script", ["import garbagetruck.testing", "from garbagetruck import cli", "import garbagetruck.cluster.node.clock"]
+    "script", ["import garbagetruck.testing", "from garbagetruck import cli", "import garbagetruck.cluster.machine"]
 )
 def test_missing_part_names_the_full_package(light_folder: Path, script: str) -> None:
     assert "is not part of garbagetruck-client; install garbagetruck-cluster" in last_error(light_folder, script)

@@ -1,18 +1,19 @@
-"""The API's sources are formatted, pass the linter, and break no release."""
+"""The API's sources are formatted, pass the linter, and do not break the last release."""
 
 import subprocess
 
 import pytest
 
 from tests.architecture.checkout import ROOT
+from tests.cluster_fixtures.releases import NEWEST
 from tests.programs import program
 
-RELEASED = sorted(f"../{path.relative_to(ROOT)}" for path in ROOT.glob("tests/released/*/api.binpb"))
+RELEASED = f"../tests/released/{NEWEST}/api.binpb"
 
 
 @pytest.mark.parametrize(
     "check",
-    ["format --diff --exit-code --path garbagetruck", "lint", *(f"breaking --against {api}" for api in RELEASED)],
+    ["format --diff --exit-code --path garbagetruck", "lint", f"breaking --against {RELEASED}"],
 )
 def test_buf_accepts_the_api(check):
     assert subprocess.run([program("buf"), *check.split()], cwd=ROOT / "proto", check=False).returncode == 0

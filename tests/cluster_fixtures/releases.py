@@ -1,6 +1,5 @@
 """The earlier releases, and their code from git's history."""
 
-import os
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -28,20 +27,6 @@ RELEASES = {
 }
 *_, NEWEST = RELEASES
 
-NEED_DSYNC = {"28842f1", "afb48807"}
-"""Their nodes cannot write with a Python that lacks `os.RWF_DSYNC`, such as conda-forge's."""
-DSYNC_STAND_IN = """
-import os
-
-def write_and_sync(descriptor, buffers, offset, _flags, write=os.pwritev):
-    written = write(descriptor, buffers, offset)
-    os.fdatasync(descriptor)
-    return written
-
-os.RWF_DSYNC = 2
-os.pwritev = write_and_sync
-"""
-
 
 def code_of(commit, folder):
     """Unpack a commit into `folder`, which then serves as `PYTHONPATH`."""
@@ -49,6 +34,4 @@ def code_of(commit, folder):
     if archive.returncode:
         leave_out(f"commit {commit} in git's history")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    if commit in NEED_DSYNC and not hasattr(os, "RWF_DSYNC"):
-        Path(folder, "sitecustomize.py").write_text(DSYNC_STAND_IN)
     return folder

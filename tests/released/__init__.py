@@ -1,1 +1,1 @@
-"""What earlier releases stored and offered still works."""
+"""What any release stored still opens, and what the last one offered still works."""

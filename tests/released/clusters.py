@@ -5,7 +5,6 @@
 """
 
 import asyncio
-import inspect
 import json
 import os
 import re
@@ -107,11 +106,10 @@ async def _lease(endpoint):
             name, labels = f"uploads/{number}", {"team": "billing", "number": str(number)}
             await acquire(name, holder=f"web-{number % 2}", cleanup=file(path=name), labels=labels)
         await acquire("uploads/0", holder="second")
-        if "existing" in inspect.signature(truck.acquire).parameters:  # version 0.1 has none of this
-            await acquire("pair", holder="pairs", grace=DAYS_S, cleanup=[file(path="a"), file(path="b")])
-            maker = await acquire("kept", holder="maker", cleanup=file(path="kept"))
-            await acquire("kept", holder="reader")
-            await truck.release(maker.id, keep_resource=True)
+        await acquire("pair", holder="pairs", grace=DAYS_S, cleanup=[file(path="a"), file(path="b")])
+        maker = await acquire("kept", holder="maker", cleanup=file(path="kept"))
+        await acquire("kept", holder="reader")
+        await truck.release(maker.id, keep_resource=True)
         session = await truck.sessions.open(holder="indexer", ttl=DAYS_S)  # nobody closes it
         request = lease_pb2.AcquireRequest(resource="index", session_id=session.id, request_id="index")
         await lease_pb2_grpc.LeaseServiceStub(channel).Acquire(request)
@@ -132,8 +130,7 @@ def _keep_and_trash(up):
 
 
 def _fill(up):
-    if up.root.exists():
-        _keep_and_trash(up)
+    _keep_and_trash(up)
     up("namespace set media --grace-min 1s --yes")
     up("lease acquire clip --ttl 20d -n media --holder cutter")
     asyncio.run(_lease(up.endpoint))
@@ -145,8 +142,7 @@ def _fill(up):
 def write(record, base_port):
     with tempfile.TemporaryDirectory() as work:
         up = Up(Path(work), base_port)
-        if "trash" in CliRunner().invoke(app, ["--help"]).stdout:
-            up.root.mkdir()
+        up.root.mkdir()
         with up.running():
             _fill(up)
             time.sleep(3)  # the orphans fall due, and the storage catches up

@@ -1,7 +1,7 @@
 """Writes the folder of a release's `init`, without its private keys, and makes such a folder usable again.
 
 `python -m tests.released.init_folders FOLDER` writes a release's record. Run it as `records.py` says, in that release's
-code, which must be version 0.5 or later. The tokens in a record belong to no cluster that ever ran.
+code. The tokens in a record belong to no cluster that ever ran.
 """
 
 import datetime as dt

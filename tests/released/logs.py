@@ -21,9 +21,10 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import astuple
 
-from garbagetruck.cluster.machine import codec, restoring
+from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import codec
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.state import State
 
 LOGS = sorted(Path(__file__).parent.glob("*/logs/*.log*"))

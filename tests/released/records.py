@@ -3,7 +3,8 @@
 A record is written once, by the release's own code, and never again. Unpack a `git archive` of the release, put `buf`
 on the PATH, and run the release's copy of this file there: `PYTHONPATH=$PWD python -m tests.released.records FOLDER`.
 Name FOLDER after the commit, put it beside this file, and add the release to `tests/cluster_fixtures/releases.py`.
-`clusters.py`, `tickets.py`, `init_folders.py`, `surface.py`, `signatures.py` and `commands.py` write the rest.
+`clusters.py`, `tickets.py`, `init_folders.py`, `test_features.py` and `test_surface.py` write the rest. Only the last
+release keeps `api.binpb`, `plug_in.py.txt` and `surface.json`, so delete those of the release before it.
 
 Targets in a record name files in the temporary folder of that run. No test needs those files.
 """
@@ -25,8 +26,8 @@ import tomlkit
 
 import garbagetruck
 from garbagetruck.cluster.backup.recovery.sources import read_source
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.replication.machine_snapshots import decode_state
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.embedded.server import EmbeddedPostgres

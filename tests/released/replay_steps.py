@@ -5,15 +5,20 @@ digest after every step and the chunks of a snapshot at the end. Both are Messag
 """
 
 import sys
+from importlib import import_module
+from pathlib import Path
 
 import msgspec
 
-from garbagetruck.cluster.machine import restoring, snapshot
+from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.state import State
 
-if not hasattr(snapshot, "write"):  # version 0.1
-    from garbagetruck.cluster.machine import capture as snapshot
+# The module that writes snapshots has had three names.
+WRITER = next(
+    each for each in ("snapshots", "capture", "snapshot") if any(Path(restoring.__file__).parent.glob(f"{each}*"))
+)
+snapshots = import_module(f"garbagetruck.cluster.machine.{WRITER}")
 
 
 def replay(steps):
@@ -25,7 +30,7 @@ def replay(steps):
         else:
             restoring.begin_incarnation(state, msgspec.json.decode(argument, type=restoring.Succession))
         digests.append(machine.digest())
-    return digests, list(snapshot.write(state, 1, 1))
+    return digests, list(snapshots.write(state, 1, 1))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a release wrote opens whole, with the state digests that the release computed; and its plug-ins still work."""
+"""What a release wrote opens whole, with the state digests that the release computed; and the last one's plug-in works."""
 
 import asyncio
 import gzip
@@ -88,13 +88,12 @@ async def test_released_data_folder_serves_same_state(record, tmp_path):
     await serves(place, then["tokens"])
 
 
-@oldest_and_newest
-async def test_a_plug_in_written_for_a_release_still_cleans(record, tmp_path, monkeypatch):
+async def test_a_plug_in_written_for_the_last_release_still_cleans(tmp_path, monkeypatch):
     installed = tmp_path / "plug_in-1.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Name: plug-in\nVersion: 1\n")
-    (installed / "entry_points.txt").write_text(f"[garbagetruck.handlers]\nrows = plug_in_{record.name}:make\n")
-    shutil.copy(record / "plug_in.py.txt", tmp_path / f"plug_in_{record.name}.py")
+    (installed / "entry_points.txt").write_text("[garbagetruck.handlers]\nrows = released_plug_in:make\n")
+    shutil.copy(NEWEST / "plug_in.py.txt", tmp_path / "released_plug_in.py")
     monkeypatch.syspath_prepend(tmp_path)
     handlers = tmp_path / "handlers.toml"
     handlers.write_text(

@@ -1,7 +1,7 @@
 """Leaves a cluster of `up` in the middle of a queue's work, with tickets that nobody has used yet.
 
 `python -m tests.released.tickets FOLDER` writes a release's record: the cluster's folder, the queue, and what the
-commands said. Run it as `records.py` says, in that release's code, which must be version 0.4 or later.
+commands said. Run it as `records.py` says, in that release's code.
 
 Tickets and holds end by the cluster's clock, which stands still while no node runs. So the record does not expire.
 """
