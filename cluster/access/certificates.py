@@ -11,6 +11,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+lazy from cryptography import exceptions, x509
+lazy from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID
+
 from garbagetruck.base.files import replace_file
 from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.chains import (
@@ -23,6 +27,7 @@ from garbagetruck.cluster.access.chains import (
 )
 from garbagetruck.cluster.access.expiry import Validity
 from garbagetruck.cluster.access.grants import certificate_proofs
+lazy from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, find_handshake_error
 
 CLIENTS_CACHED_MAX = 4_096
 ISSUERS_CACHED_MAX = 64
@@ -100,9 +105,6 @@ def load_certificates(tls: ApiTls) -> Certificates:
 @lru_cache(maxsize=1)
 def _validate_tls_files(tls: ApiTls, chain: bytes, key: bytes, authority: bytes | None) -> Certificates:
     """Parse the contents of the TLS files, and check that the key matches and that clients could connect."""
-    from cryptography import exceptions
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
     problem = f"api_tls.certificate: {tls.certificate} is not a certificate in PEM form"
     try:
         presented = read_certificates(chain)
@@ -130,12 +132,6 @@ def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
 
     The certificate's dates are ignored. `_period` is only part of the cache key, so that a cached result expires.
     """
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-
-    from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, find_handshake_error
-
     presented = read_certificates(found.chain)
     leaf = presented[0]
     path = build_issuer_path(presented, read_certificates(found.client_authority))
@@ -161,8 +157,6 @@ def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
 
 def is_valid_server_certificate(chain: bytes) -> bool:
     """Return True if the certificate chain is currently valid, and its key usage allows server authentication."""
-    from cryptography import x509
-
     try:
         leaf = x509.load_pem_x509_certificate(chain)
         now_ms = time.time_ns() // 1_000_000
@@ -212,8 +206,6 @@ def parse_authorities(pem: bytes | None) -> Mapping[str, Chain]:
     """
     if not pem:
         return {}
-    from cryptography import x509
-
     found: dict[str, Chain] = {}
     for each in (trusted := read_certificates(pem)):
         key = x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest.hex()
@@ -233,8 +225,6 @@ def strip_private_keys(pem: bytes) -> bytes:
 
     Raise `ValueError` if the file is invalid.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding
-
     return b"".join(each.public_bytes(Encoding.PEM) for each in read_certificates(pem))
 
 
@@ -259,8 +249,6 @@ def parse_client_certificate(chain: bytes, authorities: bytes | None) -> ClientC
 
     Only subject alternative names identify the client. The common name is ignored.
     """
-    from cryptography import x509
-
     found = ClientCertificate()
     try:
         presented = read_certificates(chain)

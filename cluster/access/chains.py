@@ -5,12 +5,12 @@ issuer, and does not try another issuer if that one has expired. Certificates ou
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from cryptography import exceptions, x509
+lazy from cryptography.x509 import Certificate
 
 from garbagetruck.cluster.access.expiry import Validity
-
-if TYPE_CHECKING:
-    from cryptography.x509 import Certificate
 
 
 class Link(NamedTuple):
@@ -45,17 +45,15 @@ class Chain(NamedTuple):
         return next((each for each in self.links if not each.begins_ms <= wall_ms < each.expires_ms), None)
 
 
-def read_certificates(pem: bytes | None) -> list["Certificate"]:
+def read_certificates(pem: bytes | None) -> list[Certificate]:
     """Parse all certificates in a PEM file. Raise `ValueError` if the file is invalid."""
-    from cryptography import x509
-
     try:
         return [] if pem is None else x509.load_pem_x509_certificates(pem)
     except x509.InvalidVersion as error:
         raise ValueError(error) from error
 
 
-def build_issuer_path(presented: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
+def build_issuer_path(presented: list[Certificate], trusted: list[Certificate]) -> list[Certificate]:
     """Return the peer's leaf certificate, `presented[0]`, followed by its chain of issuers as far as they are known."""
     path = presented[:1]
     while not _has_signed(path[-1], path[-1]):
@@ -67,29 +65,27 @@ def build_issuer_path(presented: list["Certificate"], trusted: list["Certificate
     return path
 
 
-def build_chain(presented: list["Certificate"], trusted: list["Certificate"]) -> Chain:
+def build_chain(presented: list[Certificate], trusted: list[Certificate]) -> Chain:
     """Return the names and validity dates of the peer's leaf certificate and of its chain of issuers."""
     return Chain(tuple(build_link(each, is_trusted=each in trusted) for each in build_issuer_path(presented, trusted)))
 
 
-def find_trusted_issuers(presented: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
+def find_trusted_issuers(presented: list[Certificate], trusted: list[Certificate]) -> list[Certificate]:
     """Return the trusted CAs that have signed a certificate that the peer presented, or that it presented itself."""
     return [each for each in trusted if each in presented or any(_has_signed(each, one) for one in presented)]
 
 
-def build_link(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
+def build_link(certificate: Certificate, *, is_trusted: bool = False) -> Link:
     begins_s = certificate.not_valid_before_utc.timestamp()
     expires_s = certificate.not_valid_after_utc.timestamp()
     return Link(certificate.subject.rfc4514_string(), int(begins_s * 1_000), int(expires_s * 1_000), is_trusted)
 
 
-def _has_signed(issuer: "Certificate", certificate: "Certificate") -> bool:
+def _has_signed(issuer: Certificate, certificate: Certificate) -> bool:
     """Return True if `issuer` has signed `certificate`.
 
     If the signature's algorithm is not supported here, only the issuer's name is compared.
     """
-    from cryptography import exceptions
-
     if issuer.subject != certificate.issuer:
         return False
     try:

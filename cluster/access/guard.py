@@ -112,7 +112,7 @@ class AccessFacts:
     authority_removed: bool = False
     """True if a client CA was removed within the last `RECENT_MS`."""
     lifetimes: tuple[tuple[str, int], ...] = ()
-    """The lifetime of each certificate in `expiries`, as (name, milliseconds). Empty before version 0.7."""
+    """The lifetime of each certificate in `expiries`, as (name, milliseconds)."""
 
     def validities(self) -> list[tuple[str, Validity]]:
         """Return (name, validity period) for each credential in `expiries`."""

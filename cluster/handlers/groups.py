@@ -45,10 +45,6 @@ class GroupHandler(Handler):
         """Run each cleanup, as `Handler.clean` does, and pass its result or exception to the callback `answer`."""
 
 
-BatchHandler = GroupHandler
-"""The name under which earlier releases had this class."""
-
-
 async def observe_all(handlers: Sequence[Handler], calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
     """Inspect the targets of a group of cleanups, and pass each `Observation` or exception to the callback `answer`.
 

@@ -14,8 +14,7 @@ _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _READ_UNIT_MS = {**_UNIT_MS, "w": 7 * _UNIT_MS["d"]}
 """The units that are accepted when parsing, in milliseconds. They include weeks.
 
-Durations are never formatted in weeks, because they appear in stored messages, and older versions must be able to parse
-them.
+Durations are never formatted in weeks, because they appear in stored messages, which must not change.
 """
 _DIGITS_MAX = 17
 """How many digits of a number in a duration are parsed.

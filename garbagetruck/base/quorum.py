@@ -1,7 +1,4 @@
-"""Computes how many Raft voters can fail without the cluster losing its quorum.
-
-A node uses this for its status. The command line uses it for older nodes, whose status lacks the result.
-"""
+"""Computes how many Raft voters can fail without the cluster losing its quorum."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from garbagetruck.base.object_stores import S3
-
 ID_FILE = ".garbagetruck-fence-id"
 """The name of the file that holds a root folder's unique id, in the roots that the nodes clean.
 
@@ -28,9 +26,6 @@ TICKET_PREFIX = "gtt_"
 """The prefix of every ticket. It lets secret scanners find a leaked ticket."""
 DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
 """Matches the random part that clients put into the name of each new temporary file, folder or object."""
-BUCKET_SCHEME = S3.url_start
-ANY_BUCKET = S3.any_bucket
-"""This and `BUCKET_SCHEME` remain for plug-ins that import them. Our own code asks `object_stores`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

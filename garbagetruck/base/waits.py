@@ -127,8 +127,7 @@ DO_NOT_RESUME = (
 )
 """What is said of a pause that protects a place during an upgrade.
 
-FORMAT: it begins the stored reason of such a pause. The command line looks for it in notices, because a node of version
-0.7 passes that reason on, but advises resuming.
+FORMAT: it begins the stored reason of such a pause.
 """
 
 

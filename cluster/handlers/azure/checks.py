@@ -7,7 +7,6 @@ Its code runs on the connection's event loop.
 
 import asyncio
 from contextlib import aclosing
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.azure.contents import Entry
@@ -15,16 +14,14 @@ from garbagetruck.cluster.handlers.azure.errors import BLOB_NOT_FOUND, CONDITION
 from garbagetruck.cluster.handlers.azure.looks import BLOBS, Looks
 from garbagetruck.cluster.handlers.buckets import Buckets, to_key_prefix
 from garbagetruck.cluster.handlers.examining import Findings
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.connection import Connection
+lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
 CHECK_S_MAX = 20.0
 PROBE_NAME = f"{RESERVED_PREFIX}probe"
 _NO_ETAG = "0x0"
 
 
-async def probe_containers(connection: "Connection", containers: Buckets) -> None:
+async def probe_containers(connection: Connection, containers: Buckets) -> None:
     """Raise `ValueError` if the account has a hierarchical namespace, or if no container can be listed.
 
     One missing or forbidden container does not disable the others.
@@ -35,7 +32,7 @@ async def probe_containers(connection: "Connection", containers: Buckets) -> Non
             raise ValueError(f"container {container}: {error}")
 
 
-async def reach_account(connection: "Connection", containers: Buckets) -> None:
+async def reach_account(connection: Connection, containers: Buckets) -> None:
     """Raise `AzureError` unless Azure answers. Even a refusal is an answer."""
     container, prefixes = next(iter(containers.items()))
     try:
@@ -45,7 +42,7 @@ async def reach_account(connection: "Connection", containers: Buckets) -> None:
             raise
 
 
-async def examine_containers(connection: "Connection", containers: Buckets) -> Findings:
+async def examine_containers(connection: Connection, containers: Buckets) -> Findings:
     """Try to list and to delete below each configured prefix, and return what is wrong."""
     problems: list[str] = []
     warnings: list[str] = []
@@ -64,7 +61,7 @@ async def examine_containers(connection: "Connection", containers: Buckets) -> F
     return Findings(problems=problems, warnings=warnings)
 
 
-async def _try_listing(connection: "Connection", container: str, allowed: str) -> AzureError | None:
+async def _try_listing(connection: Connection, container: str, allowed: str) -> AzureError | None:
     try:
         async with aclosing(connection.list_pages(container, to_key_prefix(allowed), BLOBS, 1)) as pages:
             await anext(pages)
@@ -74,7 +71,7 @@ async def _try_listing(connection: "Connection", container: str, allowed: str) -
     return None
 
 
-async def _try_deleting(connection: "Connection", container: str, allowed: str) -> AzureError | None:
+async def _try_deleting(connection: Connection, container: str, allowed: str) -> AzureError | None:
     try:
         await connection.delete(container, Entry(key=to_key_prefix(allowed) + PROBE_NAME, etag=_NO_ETAG))
     except AzureError as error:

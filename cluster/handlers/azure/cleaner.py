@@ -13,7 +13,6 @@ Its code runs on the connection's event loop.
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.base.traces import Traces
@@ -27,9 +26,7 @@ from garbagetruck.cluster.handlers.azure.removal import RESERVE_SHARE, Removal
 from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW, OBJECTS_REMAIN, Location
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.observations import Observation
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.connection import Connection
+lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
 REMAINS_S_MAX = 2.0
 """How long a finished cleanup looks for what it has left behind."""
@@ -43,7 +40,7 @@ BLOCKS_REMAIN = "blocks of an uncommitted upload remain, which Azure drops after
 class Cleaner:
     """Does the work of one `azure` handler."""
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._looks = Looks(connection)
         self._deletions = Deletions(connection)
 

@@ -13,15 +13,12 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.azure.answers import Deleted
 from garbagetruck.cluster.handlers.azure.contents import Entry, Kind
 from garbagetruck.cluster.handlers.azure.errors import BLOB_NOT_FOUND, AzureError
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.connection import Connection
+lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
 BATCH_MAX = 256
 """Azure's limit for one batch request."""
@@ -49,7 +46,7 @@ class StoppedError(AzureError):
 class _Waiting:
     blob: Entry
     may_proceed: Callable[[], bool]
-    outcome: "asyncio.Future[Deleted | AzureError | None]"
+    outcome: asyncio.Future[Deleted | AzureError | None]
     """The result is None if the blob is to be deleted with a request of its own."""
 
     def settle(self, outcome: Deleted | AzureError | None) -> None:
@@ -60,7 +57,7 @@ class _Waiting:
 class Deletions:
     """Sends the deletions of one account."""
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._waiting: defaultdict[str, deque[_Waiting]] = defaultdict(deque)
         self._batch_size = FIRST_BATCH_SIZE

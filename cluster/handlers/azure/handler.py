@@ -57,7 +57,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
 
     scheme: ClassVar[str] = AZURE.scheme
 
-    _connection: "Connection"
+    _connection: Connection
     _cleaner: Cleaner
     _neighbours: Neighbours
 
@@ -190,7 +190,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
         self._cleaner = Cleaner(self._connection)
         self._neighbours = Neighbours(self._connection)
 
-    def _create_connection(self) -> "Connection":
+    def _create_connection(self) -> Connection:
         with convert_import_errors():
             from garbagetruck.cluster.handlers.azure.connection import Connection
         return Connection(self._account, self._containers)

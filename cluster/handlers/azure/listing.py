@@ -104,7 +104,7 @@ class AzureLister:
     store = AZURE
     endpoint_remedy = _ENDPOINT
 
-    def __init__(self, client: "ContainerClient", account: Account) -> None:
+    def __init__(self, client: ContainerClient, account: Account) -> None:
         self._client = client
         self._secrets = account.list_secrets()
         self.endpoint = account.url
@@ -138,7 +138,7 @@ class AzureLister:
                 raise ListingError(Failure.PERMISSION, self._summarize(error), _CREDENTIALS) from None
             raise ListingError(Failure.UNREACHABLE, self._summarize(error), _ENDPOINT) from None
 
-    def _explain_refusal(self, error: "HttpResponseError", status: int) -> ListingError:
+    def _explain_refusal(self, error: HttpResponseError, status: int) -> ListingError:
         code = getattr(error, "error_code", None)  # a text, or a member of an enumeration
         problem = f"{getattr(code, 'value', code) or status}: {self._summarize(error)}"
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
@@ -158,7 +158,7 @@ class AzureLister:
         return line
 
 
-def _describe_blob(blob: "BlobProperties") -> ListedObject:
+def _describe_blob(blob: BlobProperties) -> ListedObject:
     # A hierarchical namespace lists its directories with this mark. Hadoop and BlobFuse also set it in flat accounts.
     metadata = {name.lower(): str(value).lower() for name, value in (blob.metadata or {}).items()}
     is_folder = metadata.get("hdi_isfolder") == "true"

@@ -11,14 +11,11 @@ Its code runs on the connection's event loop.
 import time
 from collections.abc import Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers.azure.contents import Contents, Entry
 from garbagetruck.cluster.handlers.azure.errors import HIERARCHICAL, AzureError, HierarchicalError
 from garbagetruck.cluster.handlers.buckets import Location
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.connection import Connection
+lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
 ENTRIES_MAX = 256
 """How many entries one attempt deletes. The next attempt continues with the rest."""
@@ -38,7 +35,7 @@ EVERYTHING = (*UNDELETED, "snapshots", "deleted")
 class Looks:
     """Looks at the targets in one account. Its methods raise `AzureError` if a request fails."""
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def find_blobs(self, location: Location, limit: int = ENTRIES_MAX) -> Contents:

@@ -11,16 +11,13 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cluster.handlers.azure.contents import Entry
 from garbagetruck.cluster.handlers.azure.errors import AzureError
 from garbagetruck.cluster.handlers.azure.looks import BLOBS
 from garbagetruck.cluster.handlers.buckets import Location
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.connection import Connection
+lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
 KEYS_MIN = 16
 """Fewer keys share no listing, for which Azure charges as much as for a dozen other requests."""
@@ -34,7 +31,7 @@ PAUSE_S = 2.0
 class Neighbours:
     """Finds the blobs of many cleanups in one account at once."""
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._paused_until_s: dict[str, float] = {}
 

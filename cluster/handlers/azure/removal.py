@@ -12,7 +12,6 @@ Its code runs on the connection's event loop.
 import asyncio
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers.azure.answers import Deleted
 from garbagetruck.cluster.handlers.azure.contents import (
@@ -30,9 +29,7 @@ from garbagetruck.cluster.handlers.azure.deletions import Deletions, StoppedErro
 from garbagetruck.cluster.handlers.azure.errors import BLOB_NOT_FOUND, CONDITION_NOT_MET, SNAPSHOTS_PRESENT, AzureError
 from garbagetruck.cluster.handlers.buckets import Location
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.azure.looks import Looks
+lazy from garbagetruck.cluster.handlers.azure.looks import Looks
 
 RESERVE_SHARE = 0.25
 """The last fraction of an attempt's time, in which no deletion starts, so that there is time to report progress."""
@@ -49,7 +46,7 @@ _AMBIGUOUS = re.compile(r"\\|\.(?:/|$)")
 class Removal:
     """The deletions of one attempt. Call `run` only once."""
 
-    def __init__(self, looks: "Looks", deletions: Deletions, contents: Contents, call: CleanupCall) -> None:
+    def __init__(self, looks: Looks, deletions: Deletions, contents: Contents, call: CleanupCall) -> None:
         self._looks = looks
         self._deletions = deletions
         self._contents = contents

@@ -255,7 +255,15 @@ class CopyPurge:
         if (status := lstat_at(spot.parent, spot.name)) is not None:
             device = device_of(os.fstat(spot.parent))
             root = self._place.root.real
-            empty_tree(spot.parent, spot.name, status.st_ino, device, self._may_continue, self._record_removal, root)
+            empty_tree(
+                spot.parent,
+                spot.name,
+                status.st_ino,
+                device,
+                self._may_continue,
+                on_removed=self._record_removal,
+                within=root,
+            )
 
     def _require_claim(self) -> None:
         if not self._call.may_proceed():

@@ -379,7 +379,13 @@ class Removal:
                 self._unlock_and_update_label(hop, parent)
                 root = self.place.root.real
                 empty_tree(
-                    parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
+                    parent,
+                    self._tombstone,
+                    inode,
+                    self._device,
+                    self._may_continue,
+                    on_removed=self._record_progress,
+                    within=root,
                 )
         except AttemptError, StoppedError, OSError:
             if not self._untouched:
@@ -577,7 +583,9 @@ class Removal:
             table.record_fingerprint(self.place.target, self._build_partial_deletion_mark())
             try:
                 root = self.place.root.real
-                empty_tree(parent, name, status.st_ino, self._device, should_continue, record_progress, root)
+                empty_tree(
+                    parent, name, status.st_ino, self._device, should_continue, on_removed=record_progress, within=root
+                )
             finally:
                 self._identity = identity(os.fstat(descriptor))
             if not self.call.may_proceed():

@@ -52,7 +52,6 @@ from garbagetruck.cluster.handlers.file.rehearsal import (
     owner_of_new_files,
     run_trial_cleanup,
 )
-from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem as spelling_problem  # noqa: PLC0414 - released
 from garbagetruck.cluster.handlers.file.walk import (
     RootChangedError,
     RootIdentity,

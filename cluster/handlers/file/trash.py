@@ -353,7 +353,7 @@ class Shard:
         with contextlib.suppress(FileNotFoundError):  # Another process may have finished the purge.
             device = device_of(os.fstat(self.descriptor))
             try:
-                empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
+                empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed=on_removed)
             except PermissionError as error:
                 problem = add_trash_permission_advice(
                     str(error.strerror), f"{read_descriptor_path(self.descriptor)}/{remains}"

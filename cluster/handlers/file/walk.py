@@ -493,12 +493,13 @@ def find_subvolume(directory: str, device: int, should_continue: Callable[[], bo
     return None
 
 
-def empty_tree(  # noqa: PLR0917 - a released version takes six positional arguments
+def empty_tree(
     directory: int,
     name: bytes,
     inode: int,
     device: int,
     may_proceed: Callable[[], bool],
+    *,
     on_removed: OnRemoved,
     within: str = "",
 ) -> None:

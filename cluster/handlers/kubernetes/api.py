@@ -17,7 +17,7 @@ This module does not deal with leases, claims, the label that permits a deletion
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 
@@ -25,10 +25,7 @@ from garbagetruck.cluster.handlers.interface import WrongStore
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import NAMESPACES, KubernetesOptions, Place
 from garbagetruck.cluster.handlers.services import format_response_excerpt
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
-
+lazy from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
 
 _JSON = "application/json"
 _METADATA = f"{_JSON};as=PartialObjectMetadata;g=meta.k8s.io;v=v1, {_JSON}"
@@ -105,7 +102,7 @@ class _Review(msgspec.Struct):
 class Api:
     """A client for the API of one Kubernetes cluster. Every method raises `ApiError` if a request fails."""
 
-    def __init__(self, connection: "ApiConnection", options: KubernetesOptions) -> None:
+    def __init__(self, connection: ApiConnection, options: KubernetesOptions) -> None:
         self.connection = connection
         self._required_uid = options.cluster if options.verify_cluster else ""
         self._uid = ""

@@ -103,7 +103,7 @@ class Answer:
 class StoreConnection:
     """An HTTP client for one S3 endpoint and one set of credentials. The constructor performs no I/O."""
 
-    _account: "Account"
+    _account: Account
 
     def __init__(self, options: S3Options, bundle: Bundle | None = None) -> None:
         self._options = options
@@ -137,12 +137,12 @@ class StoreConnection:
             auto_decompress=False,
         )
 
-    def _create_account(self) -> "Account":
+    def _create_account(self) -> Account:
         with convert_import_errors():
             from garbagetruck.cluster.handlers.s3.aws import Account
         return Account(self._options, self._bundle)
 
-    def _create_tokens(self) -> "GoogleTokens":
+    def _create_tokens(self) -> GoogleTokens:
         with convert_import_errors():
             from garbagetruck.cluster.handlers.s3.google_tokens import GoogleTokens
         return GoogleTokens(parse_duration_ms(self._options.answer_timeout) / 1_000)

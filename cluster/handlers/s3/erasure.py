@@ -19,10 +19,10 @@ from typing import Self
 
 import msgspec
 
-from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.object_stores import S3
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import build_identity_changed_error
 from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW
-from garbagetruck.cluster.handlers.erasing import Traces
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -223,7 +223,7 @@ class Eraser:
 
 
 def _format_url(place: Place) -> str:
-    return f"{BUCKET_SCHEME}{place.bucket}/{place.key}"
+    return f"{S3.url_start}{place.bucket}/{place.key}"
 
 
 def _identify(listing: Contents) -> str:

@@ -33,9 +33,9 @@ import structlog
 
 from garbagetruck.base.object_stores import S3
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import build_identity_changed_error, interface
 from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix
-from garbagetruck.cluster.handlers.erasing import Traces
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
     NOT_USED,

@@ -11,6 +11,9 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import Any
 
+lazy from botocore import exceptions
+lazy from botocore.parsers import ResponseParserError
+
 from garbagetruck.base.object_stores import S3
 from garbagetruck.cluster.handlers.listing import (
     CONNECT_TIMEOUT_S,
@@ -76,11 +79,9 @@ class S3Lister:
 
         SeaweedFS (4.18) counts delete markers towards a page's size, and then reports the short page as the last one.
         """
-        from botocore.exceptions import BotoCoreError, ClientError
-
         if not server.startswith("SeaweedFS"):
             return ""
-        with suppress(BotoCoreError, ClientError):
+        with suppress(exceptions.BotoCoreError, exceptions.ClientError):
             if not self._client.get_bucket_versioning(Bucket=self._bucket).get("Status"):
                 return ""
         return "SeaweedFS may end the listing of a versioned bucket early, so the counts may be too low."
@@ -101,9 +102,6 @@ def _parse_timestamp(text: str) -> float | None:
 @contextmanager
 def _convert_errors() -> Iterator[None]:
     """Turn an error from botocore into a `ListingError`."""
-    from botocore import exceptions
-    from botocore.parsers import ResponseParserError
-
     try:
         yield
     except exceptions.ClientError as error:

@@ -7,12 +7,9 @@ key, proves nothing and is ignored.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers.sql.options import Step
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
+lazy from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
 
 
 async def is_row_batch_stuck(step: Step, values: Mapping[str, str], transaction: Transaction) -> bool:

@@ -23,7 +23,7 @@ from garbagetruck.cluster.handlers.sql import syntax
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import INTEGER_MAX, SqlTextError, blank_out_prose, read_sql
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # not lazy, because `dataclass` evaluates annotations, which would import asyncpg
     from garbagetruck.cluster.handlers.sql.connections import Table, Transaction
 
 _NAME = r'(?:"[^"]+"|[^\W\d][\w$]*)'

@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, Keep, NotYet
 from garbagetruck.cluster.handlers.sql import advice
 from garbagetruck.cluster.handlers.sql.options import Statement
 from garbagetruck.cluster.handlers.sql.parameters import SqlText
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Transaction
+lazy from garbagetruck.cluster.handlers.sql.connections import Transaction
 
 OBSERVED_ROWS_MAX = 1_000
 

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.handlers import AttemptError
@@ -25,9 +24,7 @@ from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError
 from garbagetruck.cluster.handlers.sql.options import Statement
 from garbagetruck.cluster.handlers.sql.steps import Unfinished, run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Connections
+lazy from garbagetruck.cluster.handlers.sql.connections import Connections
 
 TURN_S_MAX = 0.5
 """The time after which an attempt starts no further row batch, so that other cleanups get their turn."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from garbagetruck.cluster.handlers import AttemptError, build_identity_changed_error
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
@@ -18,9 +17,7 @@ from garbagetruck.cluster.handlers.sql.missing_parents import MissingParent, fin
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import get_built_in_parameter_values
 from garbagetruck.cluster.handlers.sql.transactions import check_may_proceed
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
+lazy from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
 
 
 @dataclass(frozen=True, slots=True)

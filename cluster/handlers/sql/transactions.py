@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.handlers import STOPPED, AttemptError
@@ -13,9 +12,7 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, Keep, NotYet
 from garbagetruck.cluster.handlers.sql import advice
 from garbagetruck.cluster.handlers.sql.errors import ConflictError, copy_error_with_advice
 from garbagetruck.cluster.handlers.sql.options import Statement
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Connections, Transaction
+lazy from garbagetruck.cluster.handlers.sql.connections import Connections, Transaction
 
 CONFLICTS_MAX = 50
 """The maximum number of retries of a transaction after a serialization failure, a deadlock or a table rewrite."""

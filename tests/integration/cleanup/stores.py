@@ -14,7 +14,7 @@ from botocore.config import Config
 from botocore.session import get_session
 
 from garbagetruck.cluster.handlers.interface import CleanupResult
-from garbagetruck.cluster.handlers.s3 import create_s3_handler
+from garbagetruck.cluster.handlers.s3 import create_handler
 from garbagetruck.cluster.handlers.s3.handler import S3Handler
 from garbagetruck.cluster.handlers.s3.store import Store
 from tests.integration.cleanup.calls import call_of
@@ -107,7 +107,7 @@ class Bucket:
 
     def made_handler(self, fence: str, **options: object) -> S3Handler:
         given: dict[str, object] = {"buckets": {self.name: ["*"]}, "credentials": CREDENTIALS, "endpoint_url": self.url}
-        return create_s3_handler({**given, "fence": fence, **options}, "blobs")
+        return create_handler({**given, "fence": fence, **options}, "blobs")
 
     @asynccontextmanager
     async def handler(self, fence: str, **options: object) -> AsyncIterator[S3Handler]:

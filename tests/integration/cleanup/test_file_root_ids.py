@@ -139,8 +139,8 @@ async def test_i16_attempts_need_identified_root(tmp_path, root, fault):
 
 
 async def test_i13_half_removed_folder_is_no_wrong_store(tmp_path, root, monkeypatch):
-    def unmount_meanwhile(*tree):
-        walk.empty_tree(*tree)
+    def unmount_meanwhile(*tree, **how):
+        walk.empty_tree(*tree, **how)
         root.rename(tmp_path / "aside")
         raise walk.StoppedError
 

@@ -12,7 +12,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import make_file_handler_factory, purging, removal
-from garbagetruck.cluster.handlers.file.roots import spelling_problem
+from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.interface import ObservationError, Verdict, WrongStore
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
 from tests.programs import program

@@ -436,7 +436,7 @@ async def test_restore_racing_purges_is_all_or_nothing(root, clocks):
 
 
 async def test_purge_runs_and_logs_without_trash_option(root, clocks, monkeypatch):
-    def refuse(*_arguments):
+    def refuse(*_arguments, **_keywords):
         raise OSError(errno.EACCES, "cannot remove 'a': Permission denied")
 
     write(root, "folder/a")

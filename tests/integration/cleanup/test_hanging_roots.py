@@ -79,10 +79,10 @@ async def test_i4_large_removals_do_not_block_observe(
 ) -> None:
     """Else each look would be given up, and use up an attempt, until all that is on the root is a dead letter."""
 
-    def empty_slowly(*tree: Any) -> None:
+    def empty_slowly(*tree: Any, **how: Any) -> None:
         emptying.release()
         answers.wait(3 * PATIENCE_S)
-        empty_tree(*tree)
+        empty_tree(*tree, **how)
 
     emptying = threading.Semaphore(0)
     monkeypatch.setattr(removal, "empty_tree", empty_slowly)

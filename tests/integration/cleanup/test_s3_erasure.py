@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.handlers.erasing import TraceFinder, Traces
+from garbagetruck.base.traces import Traces
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.observations import ObserveCall
 from garbagetruck.cluster.handlers.s3.store import Deletion, Store

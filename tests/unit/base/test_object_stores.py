@@ -2,7 +2,6 @@
 
 import pytest
 
-from garbagetruck.base import roots
 from garbagetruck.base.object_stores import (
     AZURE,
     OBJECT_STORES,
@@ -47,6 +46,5 @@ def test_no_advice_for_a_right_or_an_unrelated_text(text):
     assert not advise_on_url(text)
 
 
-def test_stored_and_offered_spellings_stay():
-    assert (roots.BUCKET_SCHEME, roots.ANY_BUCKET) == ("s3://", "s3://*")
+def test_stored_spellings_stay():
     assert (S3.root_id, AZURE.root_id) == ("", "object-store")

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.file.handler import RootTable
-from garbagetruck.cluster.handlers.file.roots import find_root_problem, spelling_problem
+from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
+from garbagetruck.cluster.handlers.file.roots import find_root_problem
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.buckets import KEY_BYTES_MAX
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.s3 import create_s3_handler
+from garbagetruck.cluster.handlers.s3 import create_handler
 from garbagetruck.cluster.handlers.s3.environment import find_ignored_variables
 from garbagetruck.cluster.handlers.s3.options import parse_location, read_s3_options
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
@@ -140,7 +140,7 @@ def test_valid_options_hide_secrets_in_repr(changes: dict[str, object]) -> None:
 def test_missing_extra_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[s3\]"):
-        create_s3_handler(OPTIONS, "blobs")
+        create_handler(OPTIONS, "blobs")
 
 
 def test_bucket_name_may_have_underscores():
@@ -165,7 +165,7 @@ def test_googles_credentials_go_to_google_by_default(fence):
 def test_googles_credentials_name_their_own_extra(monkeypatch, missing):
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda name: None if name == missing else name)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[google\]"):
-        create_s3_handler({**OPTIONS, **GOOGLE}, "blobs")
+        create_handler({**OPTIONS, **GOOGLE}, "blobs")
 
 
 @pytest.mark.parametrize(("endpoint_url", "count"), [("", 1), ("https://s3.internal", 0)])

@@ -7,7 +7,7 @@ from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
-from garbagetruck.cluster.handlers.s3 import create_s3_handler
+from garbagetruck.cluster.handlers.s3 import create_handler
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.secret import Secret
@@ -73,7 +73,7 @@ def handler_of(kind, **changes):
         "http": make_http_handler_factory,
         "grpc": make_grpc_handler_factory,
     }
-    factory = create_s3_handler if kind == "s3" else factories[kind](run_directly)
+    factory = create_handler if kind == "s3" else factories[kind](run_directly)
     return factory(HandlerSettings(name="h", kind=kind, options=OPTIONS[kind] | changes).options_with_secrets(), "h")
 
 

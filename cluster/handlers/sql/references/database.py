@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.references import Declaration, Excess, Holding
 from garbagetruck.cluster.handlers import STOPPED
@@ -22,9 +21,7 @@ from garbagetruck.cluster.handlers.sql.references.counting import Count, Countin
 from garbagetruck.cluster.handlers.sql.references.decisions import Question
 from garbagetruck.cluster.handlers.sql.references.entries import ROWS_PER_STATEMENT_MAX, Entries
 from garbagetruck.cluster.handlers.sql.references.transactions import Transactions
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Connections
+lazy from garbagetruck.cluster.handlers.sql.connections import Connections
 
 ROUNDS_MAX = 100
 """How often one call repeats a statement that finds more to purge, or more void entries. The next call goes on."""

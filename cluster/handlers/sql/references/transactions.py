@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers import AttemptError
@@ -16,9 +16,7 @@ from garbagetruck.cluster.handlers.interface import WrongStore
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError
 from garbagetruck.cluster.handlers.sql.references.verification import format_pending_checks, verify_tables
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.sql.connections import Connections
+lazy from garbagetruck.cluster.handlers.sql.connections import Connections
 
 IDLE_MS_MAX = 3_000
 """How long a frozen node keeps its locks. After that, the server ends its session."""
