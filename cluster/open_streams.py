@@ -75,7 +75,6 @@ class MemberStreams(Protocol):
     async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
         """Query a member for the state of a session's stream.
 
-        The member must be new enough to support this query (feature level 12). The caller must set a timeout. Raises
-        `PeerUnreachable`.
+        The caller must set a timeout. Raises `PeerUnreachable`.
         """
         ...

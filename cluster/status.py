@@ -135,7 +135,7 @@ class NodeStatus:
     """Warnings that leave the cluster healthy. The field's name is part of the wire format.
 
     The leader warns if the history of cleanups lags behind or has a recent gap. Any node warns of a wrong
-    `cluster.incarnation`, and of its settings that have no effect. Nodes of version 0.7 show these warnings, too.
+    `cluster.incarnation`, and of its settings that have no effect.
     """
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
     """(handler, its stores on this node) for each handler.
@@ -153,11 +153,11 @@ class NodeStatus:
     The peer id is "" if no peer was involved.
     """
     disabled_reasons: tuple[tuple[str, str], ...] = ()
-    """(handler, `WarningReason`) for each of `disabled_handlers`. Nodes older than version 0.7 leave it empty."""
+    """(handler, `WarningReason`) for each of `disabled_handlers`."""
     handlers_reason: str = ""
-    """The `WarningReason` for `handlers_problem`. Nodes older than version 0.7 leave it empty."""
+    """The `WarningReason` for `handlers_problem`."""
     restart: RestartFacts | None = None
-    """Whether the node could restart. None if no check was requested or has finished, or the node is older than 0.7."""
+    """Whether the node could restart. None if no check was requested or has finished."""
     discarding_handlers: tuple[str, ...] = ()
     """The handlers that discard the cleanups of absent hosts (`when_absent`), sorted. Only the leader sets it.
 

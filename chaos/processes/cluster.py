@@ -32,14 +32,14 @@ from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.cluster.local.supervisor import build_node_environment, start_process_with_log_file
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.v1 import cluster_pb2
 
 CLUSTER_ID = "chaos"
 LEVEL_VARIABLE = "GARBAGETRUCK_NODE_FEATURE_LEVEL"
 READY_TIMEOUT_S = 90.0
-UPGRADING = ("can do more", "keeps are not remembered", "node.feature_level is too low")
-"""Substrings of the harmless warnings that a cluster shows before or just after it enables newer features."""
+UPGRADING = "can do more"
+"""A part of the harmless warning that a cluster shows while its members have different feature levels."""
 STATUS_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 60.0
 POLL_S = 0.1
@@ -166,7 +166,7 @@ class Cluster:
         self.folder = folder = folder.resolve()  # The file handler rejects a root that contains `..`.
         self.database = Database(folder, CLUSTER_ID) if postgres else None
         self.access = Access(folder / "access") if enforce else None
-        self.expected_warnings = [*UPGRADING, "expire"] if enforce else [*UPGRADING]
+        self.expected_warnings = [UPGRADING, "expire"] if enforce else [UPGRADING]
         """Substrings of the status warnings that do not make the cluster count as unhealthy."""
         self.nodes: dict[str, Node] = {}
         self.apis: dict[str, Stubs] = {}
@@ -250,11 +250,7 @@ class Cluster:
         )
 
     def _is_bootstrapped(self, status: cluster_pb2.ClusterStatus) -> bool:
-        """Return True if all nodes serve, and the cluster has reached its intended feature level.
-
-        The level must be checked too: until all founding members have registered, a cluster is at level 1, and shows
-        only the upgrade warnings, which are ignored here.
-        """
+        """Return True if all nodes serve, and the cluster has reached its intended feature level."""
         return self._are_all_serving(status) and status.feature_level == (self._feature_level or LEVEL_NEWEST)
 
     def channel(self, address: str, token: str = "") -> grpc.aio.Channel:

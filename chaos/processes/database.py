@@ -23,6 +23,8 @@ from garbagetruck.chaos.processes.small_disk import SmallDisk
 from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import Storage
+lazy from garbagetruck.storage.embedded import console
+lazy from garbagetruck.storage.postgres.storage import PostgresStorage
 
 KEEPER = ("-m", "garbagetruck.chaos.processes.database_process")
 START_TIMEOUT_S = 120.0
@@ -147,8 +149,6 @@ class Database:
 
     def storage(self, *, migrate: bool = False) -> Storage:
         """Return an unopened `Storage` for the cluster's backup, which bypasses the proxy."""
-        from garbagetruck.storage.postgres.storage import PostgresStorage
-
         settings = PostgresSettings(
             dsn=self.dsn, password_file=self.password_file, migrate=migrate, application_name="chaos"
         )
@@ -159,8 +159,6 @@ class Database:
 
         If `elsewhere` is true, connect to `template1` instead of the nodes' database.
         """
-        from garbagetruck.storage.embedded import console
-
         dsn = self.dsn.replace(DATABASE, OTHER_DATABASE) if elsewhere else self.dsn
         password = self.password_file.read_text(encoding="utf-8").strip()
         await console.execute(dsn, password, statements)

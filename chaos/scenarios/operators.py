@@ -4,10 +4,11 @@ from garbagetruck.chaos.faults.operators import AddNode, Remove, Replace, Transf
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import RECOVERY_S_MAX, Stage
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_SERVED_MIN
 
 LOAD_S = 1.5
-OLDER = 1
-NEWER = 2
+OLDER = LEVEL_SERVED_MIN
+NEWER = LEVEL_NEWEST
 
 
 @scenario("member-replaced", covers=(17,), times=1, spare=1)

@@ -19,7 +19,7 @@ from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, ma
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, Succession
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.replication.machine_snapshots import reassemble_chunks
 from garbagetruck.storage.memory import MemoryStorage

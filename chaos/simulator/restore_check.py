@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import LeaseState, MemberRecord, Succession, codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format
+from garbagetruck.cluster.machine.records.features import required_batch_format
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation, ResumeCleanups
 from garbagetruck.cluster.machine.records.outcomes import LeaseView
 from garbagetruck.cluster.machine.restoring import begin_incarnation

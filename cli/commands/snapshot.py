@@ -559,7 +559,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     )
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)
-    fields = report(restored, settings.node.feature_level)
+    fields = report(restored)
     _print_restore_report(invocation, fields | {"next": _build_post_restore_commands(fields, config, settings)})
 
 

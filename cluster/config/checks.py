@@ -13,8 +13,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.config.settings import NodeSettings, RaftSection, StorageSection, setting_key
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.records import features
-from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.levels import LEVEL_SERVED_MIN
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.storage.postgres.settings import PostgresSettings
@@ -74,13 +73,6 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_clock_settings(settings)
     yield from _check_duplicate_listeners(settings)
     yield from check_storage(settings.storage)
-    if settings.node.skip_entries and not features.for_level(settings.node.feature_level).skipped_entries:
-        needed = Features.skipped_entries.level
-        yield Problem(
-            "node.skip_entries",
-            f"skipping a log entry needs feature level {needed}",
-            f"set node.feature_level to {needed} or more, on every node",
-        )
     if settings.queue.batch_operations_max > settings.queue.operations_max:
         yield Problem(
             "queue.batch_operations_max",
@@ -241,6 +233,7 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
         snapshot_interval_ms=raft.snapshot_interval_ms,
         tls=_build_raft_tls_files(raft),
         entry_format=settings.node.feature_level,
+        entry_format_min=LEVEL_SERVED_MIN,
         insecure_plaintext=raft.insecure_plaintext,
     )
 

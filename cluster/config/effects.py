@@ -15,7 +15,6 @@ from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
 from garbagetruck.cluster.handlers.file.handler import read_trash_ms
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.handlers.sql.options import is_fenced_statement
-from garbagetruck.cluster.machine.records import features
 
 # -- A node's settings -------------------------------------------------------------------------------------------------
 
@@ -211,22 +210,10 @@ def _fits_slots(limited: Limited) -> bool:
     return handler.kind == "worker" or (handler.slots_max or 0) <= node.cleanup.slots_max
 
 
-def _knows_embargoes(limited: Limited) -> bool:
-    handler, node = limited
-    return not handler.embargo_ms or features.for_level(node.node.feature_level).embargoes
-
-
 def _has_embargo(limited: Limited) -> bool:
     handler, _ = limited
     return handler.embargo_ms != 0
 
-
-def _knows_lifted_embargoes(limited: Limited) -> bool:
-    _, node = limited
-    return features.for_level(node.node.feature_level).lifted_embargoes
-
-
-_LEVEL_TOO_LOW = "node.feature_level is too low"
 
 HANDLER_LIMITS: Mapping[str, Sequence[Need[Limited]]] = {
     "slots": [
@@ -241,11 +228,8 @@ HANDLER_LIMITS: Mapping[str, Sequence[Need[Limited]]] = {
     "burst": ALWAYS,
     "attempt_timeout": ALWAYS,
     "attempts": ALWAYS,
-    "embargo": [Need(is_met=_knows_embargoes, because=_LEVEL_TOO_LOW, remedy="raise that")],
-    "embargo_after_success": [
-        Need(is_met=_has_embargo, because="`embargo` is 0s", remedy="remove one of the two"),
-        Need(is_met=_knows_lifted_embargoes, because=_LEVEL_TOO_LOW, remedy="raise that"),
-    ],
+    "embargo": ALWAYS,
+    "embargo_after_success": [Need(is_met=_has_embargo, because="`embargo` is 0s", remedy="remove one of the two")],
 }
 
 # -- The options of each kind of handler -------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ from garbagetruck.cluster.config.values import (
 )
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, HandlerSettings
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, CleanupSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, LEVEL_OLDEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_SERVED_MIN
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import CONNECTIONS_MAX, PostgresSettings
@@ -158,7 +158,7 @@ class NodeSection:
     drain_timeout_ms: Annotated[int, duration(0, 600_000)] = 10_000
     """How long a stopping node waits for running cleanups before it cancels them. It then waits just as long for open
     calls."""
-    feature_level: Annotated[int, whole_number(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
+    feature_level: Annotated[int, whole_number(LEVEL_SERVED_MIN, LEVEL_NEWEST)] = LEVEL_NEWEST
     """The highest feature level that this node offers. Lower it to roll out a new version without its new features, so
     that you can still roll back. Then raise it one node at a time; see docs/operations/upgrading.md.
     """

@@ -29,8 +29,7 @@ from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.fatal import CopyServed, Tasks
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, features
-from garbagetruck.cluster.machine.records.features import member_level
+from garbagetruck.cluster.machine.records import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.records.operations import CreateCluster, Operation, RegisterMember, SettleMember
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.members.founding import build_initial_settings
@@ -40,6 +39,7 @@ from garbagetruck.cluster.raft.log import AddVoter, LogStatus, RemoveVoter, Repl
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
+from garbagetruck.cluster.replication.level_gate import LevelGate
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.replication.submit import NodeGateway
 
@@ -174,9 +174,9 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         if not member.disk_id or not member.version:
             return "no node has registered with this id yet; start it with `garbagetruck serve --join`"
         level = self.machine.feature_level
-        if member_level(member) < level:
+        if member.feature_level < level:
             return (
-                f"it has feature level {member_level(member)}, but the cluster has level {level};"
+                f"it has feature level {member.feature_level}, but the cluster has level {level};"
                 " start it with a newer version"
             )
         if member.id not in self.log.status.connected:
@@ -285,7 +285,10 @@ Such a process must be using a copy of this node's data folder.
 class Enrolment(ApplyListener):
     """Keeps this node's member record up to date, and detects when the node is removed. It runs on the main loop."""
 
-    def __init__(self, *, settings: NodeSettings, identity: NodeIdentity, machine: Machine, version: str) -> None:
+    def __init__(
+        self, *, settings: NodeSettings, identity: NodeIdentity, machine: Machine, gate: LevelGate, version: str
+    ) -> None:
+        self._gate = gate
         self._settings = settings
         self._identity = identity
         self._machine = machine
@@ -294,7 +297,6 @@ class Enrolment(ApplyListener):
             peer=str(settings.member.peer),
             version=version,
             disk_id=identity.disk_id,
-            feature_level=settings.node.feature_level,
         )
         self._waiting_logged = False
         self._was_member = False
@@ -328,7 +330,7 @@ class Enrolment(ApplyListener):
             operations.append(CreateCluster(self._identity.cluster_id, self._identity.incarnation, members))
             operations += build_initial_settings(self._settings.cluster)
         if not self._is_record_up_to_date():
-            operations.append(RegisterMember(self._build_record_for_feature_level()))
+            operations.append(RegisterMember(self._build_record_to_register()))
         return operations
 
     async def register(self, gateway: NodeGateway) -> None:
@@ -359,7 +361,7 @@ class Enrolment(ApplyListener):
                 if refusal is not None:
                     raise IdentityError(f"the cluster refuses this node's member record: {refusal.message}")
                 (outcome,) = await gateway.submit(
-                    (RegisterMember(self._build_record_for_feature_level()),), timeout_s=REGISTER_TIMEOUT_S
+                    (RegisterMember(self._build_record_to_register()),), timeout_s=REGISTER_TIMEOUT_S
                 )
                 # Raise a refusal only in the next loop iteration, which first checks whether this node was removed.
                 refusal = outcome if isinstance(outcome, Refused) else None
@@ -370,7 +372,7 @@ class Enrolment(ApplyListener):
     async def keep_record_current(self, gateway: NodeGateway) -> None:
         """Register this node's record again whenever it is out of date. Return only if the cluster refuses the record.
 
-        The record becomes out of date when someone else changes it, or when a cluster upgrade first allows it to
+        The record becomes out of date when someone else changes it, or when the gate opens, which allows it to
         include the peer address. Raise `CopyServed` if a process with a copy of this data folder keeps changing the
         record.
         """
@@ -449,7 +451,7 @@ class Enrolment(ApplyListener):
             self.gone.clear()
             current = replace(stored, role=self.record.role) == self.record
             self._count_foreign_changes(stored, current=current)
-            if not current and (self.registered or stored.peer != self.record.peer) and self._can_record_peer_address():
+            if not current and (self.registered or stored.peer != self.record.peer) and self._gate.is_open():
                 self._record_outdated.set()
         elif self._was_member:
             self.gone.set()
@@ -476,16 +478,18 @@ class Enrolment(ApplyListener):
         stored = self._get_stored_record()
         return stored is not None and replace(stored, role=self.record.role, peer=self.record.peer) == self.record
 
-    def _build_record_for_feature_level(self) -> MemberRecord:
-        """Return this node's member record, without the peer address if the feature level does not support that yet."""
-        return self.record if self._can_record_peer_address() else replace(self.record, peer="")
-
-    def _can_record_peer_address(self) -> bool:
-        """Return True if all members, including this node, support member records that have a peer address."""
-        return features.for_level(min(self._machine.feature_level, self.record.feature_level)).full_member_records
+    def _build_record_to_register(self) -> MemberRecord:
+        """Return this node's member record. It lacks the peer address until the gate opens, so any level accepts it."""
+        return self.record if self._gate.is_open() else replace(self.record, peer="")
 
 
 def _build_initial_record(settings: NodeSettings, node_id: str) -> MemberRecord:
-    """Return the initial record of a configured member, which has no version, disk id or feature level yet."""
+    """Return the initial record of a configured member, which has no version or disk id yet.
+
+    It has this node's feature level, so that a founder that has not started yet does not hold a new cluster back.
+    """
     own = next(each for each in settings.cluster.members if each.id == node_id)
-    return MemberRecord(node_id, str(own.api), str(own.http), str(own.raft), version="", disk_id="", feature_level=0)
+    level = settings.node.feature_level
+    return MemberRecord(
+        node_id, str(own.api), str(own.http), str(own.raft), version="", disk_id="", feature_level=level
+    )

@@ -10,7 +10,6 @@ This module must not depend on the order of starting and stopping (`running`), o
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
 
 import garbagetruck
 from garbagetruck.base.units import NS_PER_S
@@ -66,6 +65,7 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.replication.digests import NOTED_AFTER_ENTRIES, DigestWatch
 from garbagetruck.cluster.replication.leadership import BackgroundProposal, LeaderDefaults, Leadership
+from garbagetruck.cluster.replication.level_gate import LevelGate
 from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots
 from garbagetruck.cluster.replication.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
 from garbagetruck.cluster.replication.peers.mesh import MemberDisks, PeerMesh
@@ -73,9 +73,7 @@ from garbagetruck.cluster.replication.submit import NodeGateway
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.storage.protocol import Storage
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.observe.http import HttpServer
+lazy from garbagetruck.cluster.observe.http import HttpServer  # a test cluster has no HTTP server
 
 FORWARDS_OUTSTANDING_MAX = 4_096
 """The most forwarded requests that may be in flight between two nodes. Further requests fail with `Overloaded`."""
@@ -134,8 +132,13 @@ class Core:
             run_blocking=world.threads.run_blocking,
         )
         self._build_log(settings, identity, world)
-        self.enrolment = Enrolment(
-            settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
+        self.gate = LevelGate(
+            node_id=identity.node_id,
+            machine=self.machine,
+            is_catching_up=lambda: self.log.status.leader is not None and not self.enrolment.registered,
+        )
+        self.enrolment: Enrolment = Enrolment(
+            settings=settings, identity=identity, machine=self.machine, gate=self.gate, version=garbagetruck.__version__
         )
         self._build_leadership(settings, identity, world, tuning)
 
@@ -202,6 +205,7 @@ class Core:
             clients_can_connect=lambda: (
                 self.access.certificate_valid and not self.access.history.unreported_removed_authorities
             ),
+            is_gate_open=self.gate.is_open,
             monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
@@ -262,7 +266,8 @@ class NodeParts:
             data_dir=settings.node.data_dir,
             monotonic_ns=world.clocks.monotonic_ns,
         )
-        core.leadership.add_observers(LeadershipLogger(), self.executor, self.membership)
+        core.leadership.add_election_observers(LeadershipLogger(), self.membership)
+        core.leadership.add_observers(self.executor)
         # Listeners are called in order. The digest check comes first, so that no listener acts on a diverged state.
         first = (core.digests, self.references, core.leadership, core.defaults, self.ledger)
         core.applier.add_listeners(
@@ -289,7 +294,7 @@ class NodeParts:
         history_warnings = recorder.warnings() if leading and recorder is not None else ()
         return NodeStatus(
             node_id=node_id,
-            role=NodeRole.LEADER if leading else role,
+            role=NodeRole.LEADER if core.leadership.is_elected else role,
             term=log.term,
             applied_index=core.applier.applied_index,
             commit_index=log.commit_index,
@@ -339,7 +344,7 @@ class NodeParts:
     def _handlers_digest(self) -> str:
         """Return the digest of this node's handler configuration, or "" while members run different versions.
 
-        During an upgrade, older nodes and alerts would mistake another version's digest for a different configuration.
+        During an upgrade, nodes and alerts would mistake another version's digest for a different configuration.
         """
         has_mixed_versions = any(
             each.version not in ("", garbagetruck.__version__) for each in self.core.machine.members()
@@ -463,7 +468,11 @@ class NodeParts:
         core.digests.set_report_gateway(self.gateway)
         self.board = board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh, core.log)
         self.health = Health(
-            core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected
+            core.log,
+            core.applier,
+            core.enrolment,
+            core.gate,
+            lambda node: node == identity.node_id or node in self.mesh.connected,
         )
         self.store_watch = StoreWatch(
             registry=self.world.handlers,
@@ -508,13 +517,8 @@ def build_api_server(node: NodeParts) -> ApiServer:
     return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
 
 
-def build_http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
-    """Build the node's HTTP server for metrics, health checks and the console.
-
-    The import is local because a test cluster has no HTTP server, and should not pay for importing it.
-    """
-    from garbagetruck.cluster.observe.http import HttpServer
-
+def build_http_server(node: NodeParts, api: ApiServer) -> HttpServer:
+    """Build the node's HTTP server for metrics, health checks and the console."""
     settings = node.settings
     address = settings.http_listen
     tls = settings.api_tls

@@ -27,6 +27,7 @@ from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.applier import Applier, ApplyListener
 from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
+from garbagetruck.cluster.replication.level_gate import LevelGate
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.status import REACH, NodeStatus, RestartFacts
 
@@ -72,6 +73,7 @@ class Health:
     log: ReplicatedLog
     applier: Applier
     enrolment: Enrolment
+    gate: LevelGate
     can_reach: Callable[[str], bool]
     """A callback that returns True if requests can be forwarded to the node with the given id."""
     draining: bool = field(default=False, init=False)
@@ -98,6 +100,7 @@ class Health:
             (lag_entries > LAG_ENTRIES_MAX, f"{lag_entries} committed entries are not applied yet"),
             (self.stuck_checks > STUCK_CHECKS_MAX, "writes to the data disk hang"),
             (not self.enrolment.complete, "the cluster does not have this node's record yet"),
+            (not self.gate.is_open(), self.gate.reason_closed()),
             (self.connecting, "the other nodes are still connecting"),
         )
         return tuple(reason for applies, reason in conditions if applies)
@@ -176,9 +179,6 @@ class NodeStatusBoard(PeerStatus):
             self._synced = vitals.synced
             silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]
             failures = [(REACH, each) for each in silent]
-            failures += (
-                ("store the latest entry", each) for each, at in vitals.matched.items() if at < status.last_index
-            )
             if self._synced < number:
                 failures.append((f"sync a write to its data disk within {check_s:.2g} s", ""))
             if not failures or now_s() >= until_s:

@@ -94,6 +94,8 @@ class Node(NodeParts):
         self._started += [self.mesh.stop, self.forwarder.stop]
         await self._open_ports()
         self.tasks.start(self.majority_watch.run(), "majority-watch")
+        self.tasks.start(core.gate.warn_while_closed(), "level-gate")
+        self.tasks.start(core.defaults.retry_until(core.gate.is_open), "level-adoption")
         self.tasks.start(self.finder.run(), "member-finder")
         self._watch_places()
 
@@ -178,7 +180,7 @@ class Node(NodeParts):
         await self._drain_ports()
         if not await self.executor.drain(timeout_s):
             _log.warning("cleanups_cut_off", running=self.executor.running)
-        if self.core.leadership.leading and len(self.core.log.status.voters) > 1:
+        if self.core.leadership.is_elected and len(self.core.log.status.voters) > 1:
             handed_over = await self.core.leadership.hand_over()
             _log.info("leadership_handed_over" if handed_over else "leadership_not_handed_over")
         # Leadership is handed over first, so that clients' writes need not wait for the last copy to the storage.

@@ -59,12 +59,18 @@ FOUNDED_APART = "founded apart: this is another log of the same cluster"
 An operator must decide which log is valid.
 """
 OTHER_INCARNATION = "another incarnation of the cluster"
+TOO_OLD = "a feature level from before version 0.8; stop every node, and start all on the new version"
+"""The refusal reason for a member whose log entries are too old. It holds the remedy, which that member logs, too."""
 _ADVICE = {
+    TOO_OLD: (
+        "a cluster from before 0.8 cannot be upgraded node by node: stop all its nodes, and then start each with this"
+        " version, and without node.feature_level. Until a majority has done so, you can go back to the old version"
+    ),
     OTHER_INCARNATION: (
         "if one of the two nodes is to join the other's cluster, correct cluster.incarnation to the number that"
         " `garbagetruck status -o json` shows for that cluster. The joining node's data folder keeps its wrong number,"
         " so move it aside, and start that node again with --join and an empty folder"
-    )
+    ),
 }
 """What an operator can do about a refusal, by its reason. Both sides log it."""
 
@@ -103,14 +109,19 @@ class Admission:
         disks: Disks,
         *,
         entry_format: int = FORMAT,
+        entry_format_min: int = FORMAT,
         protocol: int = PROTOCOL,
         voters: Voters | None = None,
         origin: Origin | None = None,
     ) -> None:
-        """`entry_format` is the newest format of log entries that this node reads. `origin` identifies its log."""
+        """`entry_format` is the newest format of log entries that this node reads, and `origin` identifies its log.
+
+        A peer must read at least `entry_format_min`.
+        """
         self._origin = origin
         self._protocol = protocol
         self._entry_format = entry_format
+        self._entry_format_min = entry_format_min
         self._voters = voters
         self._identity = identity
         self._peer_ids = peer_ids
@@ -140,7 +151,6 @@ class Admission:
             voting_since=since,
             founding=None if self._origin is None else self._origin.founders_digest,
             origin="" if self._origin is None else self._origin.name,
-            answers_checks=True,
         )
 
     def should_keep_incoming_connection(self, hello: Hello) -> bool:
@@ -195,6 +205,8 @@ class Admission:
             return "certificate of another node"
         if expected is not None and expected != hello.node_id:
             return "another node at this address"
+        if hello.format < self._entry_format_min:
+            return TOO_OLD
         return self._find_disk_or_log_mismatch(hello)
 
     def _find_disk_or_log_mismatch(self, hello: Hello) -> str | None:
@@ -409,8 +421,6 @@ class Connections:
             if each.asked < number:
                 each.asked = number
                 self.send(each, wire.Alive(asks=number))
-            if each.hello is not None and not each.hello.answers_checks:
-                each.answered = each.asked  # an old version cannot respond, so being connected is enough
         return {peer_id: each.answered for peer_id, each in self._established.items()}
 
     def extend_timeouts(self) -> None:

@@ -12,7 +12,7 @@ from garbagetruck.cluster.raft.connections import Admission, Peering
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, NotLeader
 from garbagetruck.cluster.raft.log import AddVoter, Change, RemoveVoter
 from garbagetruck.cluster.raft.pysyncobj import Consensus
-from garbagetruck.cluster.raft.settings import Identity, RaftMember
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.storage import (
     JOURNAL,
     Origin,
@@ -23,7 +23,6 @@ from garbagetruck.cluster.raft.storage import (
 )
 from garbagetruck.cluster.raft.transport import GuardedTransport
 from garbagetruck.cluster.raft.voters import LEARNER_LAG_ENTRIES_MAX, NAME_CHARS_MAX, VOTERS_MAX, VoterChange, Voters
-from garbagetruck.cluster.raft.wire import MEMBERSHIP_FORMAT
 
 _log = structlog.get_logger(__name__)
 
@@ -64,10 +63,16 @@ class Membership:
         It runs after voters or members change.
         """
 
-    def create_admission(self, peer_ids: frozenset[str], entry_format: int) -> Admission:
+    def create_admission(self, peer_ids: frozenset[str], settings: RaftSettings) -> Admission:
         disks = VoterDisks(self.voters, self.met, lambda node_id: self._recorded.get(node_id, ""))
         return Admission(
-            self._identity, peer_ids, disks, entry_format=entry_format, voters=self.voters, origin=self.origin
+            self._identity,
+            peer_ids,
+            disks,
+            entry_format=settings.entry_format,
+            entry_format_min=settings.entry_format_min,
+            voters=self.voters,
+            origin=self.origin,
         )
 
     def get_disk_id(self, node_id: str) -> str:
@@ -230,8 +235,6 @@ class VoterChanger:
             raise ChangeRefused("this leader has not applied an entry of its own term yet")
         if _has_unapplied_voter_change(consensus):
             raise ChangeRefused("another change is under way")
-        if any(transport.connections.get_hello(each).format < MEMBERSHIP_FORMAT for each in transport.connected):
-            raise ChangeRefused("a connected node runs an old version that does not support voter changes")
         disks = {each: disk or self._known.get_disk_id(each) for each, disk in consensus.voters.disks.items()}
         if isinstance(change, AddVoter):
             if self._known.was_removed(change.node_id, change.disk_id):

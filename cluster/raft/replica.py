@@ -74,8 +74,6 @@ class Vitals:
 
     synced: int = 0
     answered: Mapping[str, int] = field(default_factory=dict)
-    matched: Mapping[str, int] = field(default_factory=dict)
-    """On the leader, the last log index known to be replicated to each voter whose version has no health checks."""
     is_space_low: bool = False
     is_full: bool = False
     is_starved: bool = False
@@ -605,7 +603,7 @@ class Engine:
         self.peering = Peering(
             identity=self._identity,
             members=members,
-            make_admission=partial(membership.create_admission, entry_format=settings.entry_format),
+            make_admission=partial(membership.create_admission, settings=settings),
             settings=settings,
             refusals=refusals,
             monotonic_ns=self._monotonic_ns,
@@ -676,11 +674,6 @@ class Engine:
             self.journal.store_commit_index(even_if_same=True)
             self.journal.call_when_durable(partial(setattr, self.vitals, "synced", number))
         self.vitals.answered = self.peering.send_health_checks(number)
-        followers: set[str] = set()
-        if self.consensus.role is Role.LEADER:
-            followers = self.vitals.answered.keys() & self.consensus.voters.others
-        outdated = (each for each in followers if not self.peering.connections.get_hello(each).answers_checks)
-        self.vitals.matched = {each: self.consensus.matched_index(each) for each in outdated}
         self.vitals.is_space_low = self.journal.is_space_low
         self.vitals.is_full = self.journal.writer.free_bytes == 0
         recent_pauses = [each for each in self._pauses_ns if self._monotonic_ns() - each < STARVED_S * NS_PER_S]

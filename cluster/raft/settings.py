@@ -113,6 +113,8 @@ class RaftSettings:
     """
     entry_format: int = 3
     """The newest format version of log entries that this node can read. It is only used to inform the peers."""
+    entry_format_min: int = 1
+    """A peer that announces an older format than this is refused."""
     insecure_plaintext: bool = False
     """Allow any address without TLS. Anyone who reaches a Raft port can then read and write the cluster's state."""
 

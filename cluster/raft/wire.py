@@ -25,11 +25,6 @@ FORMAT = 1
 
 Each node announces the newest version that it can read (`RaftSettings.entry_format`).
 """
-MEMBERSHIP_FORMAT = 2
-"""The first version of the log entry format that supports voter changes.
-
-A voter change is proposed only if all connected nodes support this version.
-"""
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
 """The kinds of log command, stored in its first byte: a payload, a new leader's no-op, or a voter change."""
@@ -67,8 +62,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
     It tells apart two logs that were bootstrapped separately. See `Origin`.
     """
-    answers_checks: bool = False
-    """True if the sender responds to health checks (`Alive.asks`). Nodes before version 0.6 do not."""
+    answers_checks: bool = True
+    """Always True. Version 0.8 reads it, and would otherwise not wait for the answers to its health checks."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):

@@ -294,7 +294,7 @@ class CommitQueue:
             marked = [
                 replace(each, only_comeback=True) if isinstance(each, BEGINNINGS) else each for each in operations
             ]
-            if not any(map(may_be_comeback, operations)) or self._not_enabled(marked):
+            if not any(map(may_be_comeback, operations)):
                 raise
             outcomes = await self._wait_for_outcomes(self._enqueue(marked), timeout_s)
             if all(each == NO_ROOM for each in outcomes):

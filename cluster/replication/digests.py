@@ -254,7 +254,7 @@ class DigestWatch(ApplyListener):
         passed_ns = self._monotonic_ns() - seen_ns
         if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
-        if not self._machine.readable_features.digest_notes or self._is_majority_digest_known():
+        if self._is_majority_digest_known():
             return None
         return NoteDigest(index, self._own_digests[index])
 

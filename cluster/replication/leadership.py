@@ -2,7 +2,8 @@
 
 A node that wins an election does not serve immediately. It first proposes an `EnterEpoch` entry, and waits until that
 is applied, together with everything that earlier leaders committed. From then on the term is called an *epoch*. Cluster
-time then continues from the state machine's clock, and the queue for writes (the commit queue) opens.
+time then continues from the state machine's clock, and the queue for writes (the commit queue) opens. While the
+cluster's feature level is too low (`level_gate.py`), the node is only *elected*, and does no more than raise it.
 
 Invariants:
 - At any sign of lost leadership (another role, another term, or an entry of a later epoch), all of the leader's tasks
@@ -30,7 +31,6 @@ from garbagetruck.cluster.machine.records.operations import (
     AdoptLevel,
     BoundStories,
     EnterEpoch,
-    KeepChronicles,
     Operation,
     SetFleetBrake,
 )
@@ -91,10 +91,10 @@ class Leadership(ApplyListener):
 
     Cluster time stops while `clients_can_connect` returns False, so that no lease expires because its holder was unable
     to connect (I12). The function returns False in two cases: while the API's certificate is invalid, and between the
-    removal of a client CA and the log entry that records that removal.
+    removal of a client CA and the log entry that records that removal. Time also stops while the gate is closed.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each is a collaborator, and has no default
         self,
         *,
         node_id: str,
@@ -107,7 +107,9 @@ class Leadership(ApplyListener):
         monotonic_ns: Callable[[], int],
         on_fatal: Callable[[BaseException], None],
         clients_can_connect: Callable[[], bool],
+        is_gate_open: Callable[[], bool],
     ) -> None:
+        self._is_gate_open = is_gate_open
         self._clients_can_connect = clients_can_connect
         self._node_id = node_id
         self._log = log
@@ -120,10 +122,12 @@ class Leadership(ApplyListener):
         self._silence_ns_max = SILENT_PROBES_MAX * settings.probe_interval_ms * NS_PER_MS
         self._monotonic_ns = monotonic_ns
         self._observers: tuple[LeadershipObserver, ...] = ()
+        self._election_observers: tuple[LeadershipObserver, ...] = ()
         self._openings: list[Callable[[], Sequence[Operation]]] = []
         self._entering: tuple[int, int] | None = None
         """The (term, sequence number) of the latest `EnterEpoch` batch that this node proposed."""
         self._epoch = 0
+        self._is_serving = False
         self._majority_contact_ns = 0
         """When a majority last acknowledged this leader, by confirming a probe or by committing one of its batches."""
         self._hand_over_task: asyncio.Task[bool] | None = None
@@ -138,6 +142,10 @@ class Leadership(ApplyListener):
         """Add observers that are notified when this node starts or stops leading. Call this before the log starts."""
         self._observers += observers
 
+    def add_election_observers(self, *observers: LeadershipObserver) -> None:
+        """Add observers that follow `is_elected` instead of `leading`, and so also run while the gate is closed."""
+        self._election_observers += observers
+
     def add_first_batch_source(self, opening: Callable[[], Sequence[Operation]]) -> None:
         """Register a callback that supplies operations for a new leader's first batch, where they follow `EnterEpoch`.
 
@@ -148,11 +156,16 @@ class Leadership(ApplyListener):
     @property
     def leading(self) -> bool:
         """True if this node is the serving leader, which may advance cluster time, expire leases and start cleanups."""
+        return self._is_serving
+
+    @property
+    def is_elected(self) -> bool:
+        """True if this node is the leader and commits operations, even if the gate still keeps it from `leading`."""
         return self._epoch != 0
 
     @property
     def epoch(self) -> int:
-        """The epoch in which this node is the serving leader, or 0 if it does not lead."""
+        """The epoch in which this node is the leader, or 0 if it is not elected."""
         return self._epoch
 
     @property
@@ -174,7 +187,7 @@ class Leadership(ApplyListener):
         return self._clock.now_ms() if self._epoch else self._machine.clock_ms
 
     async def wait_changed(self) -> None:
-        """Wait until `leading`, `leader_id` or the term changes, or `has_recent_majority_contact` turns True again."""
+        """Wait until `is_elected`, `leader_id` or the term changes, or `has_recent_majority_contact` turns True."""
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._changed)
@@ -284,6 +297,8 @@ class Leadership(ApplyListener):
         self._queue.on_applied(applied, epoch)
         if applied.proposer == self._proposer.id and self._entering == (applied.epoch, applied.sequence):
             self._start_leading(applied)
+        if self._epoch and not self._is_serving and self._is_gate_open():
+            self._start_serving()
 
     @override
     def on_restored(self) -> None:
@@ -326,20 +341,27 @@ class Leadership(ApplyListener):
         self._queue.open(self._epoch)
         self._ticker.start()
         self._probes.start(self._send_probes(self._epoch), f"clock-probes-{self._epoch}")
-        for observer in self._observers:
+        for observer in self._election_observers:
             observer.started_leading(self._epoch)
         self._wake_waiters_if_leadership_changed()
+
+    def _start_serving(self) -> None:
+        self._is_serving = True
+        for observer in self._observers:
+            observer.started_leading(self._epoch)
 
     def _stop_leading(self) -> None:
         if not self._epoch:
             return
         epoch = self._epoch
+        observers = self._election_observers + (self._observers if self._is_serving else ())
         self._epoch = 0
+        self._is_serving = False
         self._queue.close()
         self._ticker.stop()
         self._clock.stop()
         self._probes.cancel()
-        for observer in self._observers:
+        for observer in observers:
             observer.stopped_leading(epoch)
         self._wake_waiters_if_leadership_changed()
 
@@ -397,7 +419,7 @@ class Leadership(ApplyListener):
         else:
             if self._epoch == confirmation.term == epoch:
                 self._record_majority_contact(sent_ns)
-                if self._clients_can_connect() and self._clock.record_probe(sent_ns):
+                if self._is_serving and self._clients_can_connect() and self._clock.record_probe(sent_ns):
                     self._ticker.schedule_next_tick()
 
 
@@ -489,6 +511,7 @@ class Ticker:
 PROPOSAL_TIMEOUT_S = 5.0
 PAUSE_MS = 1_000
 """The minimum time between the end of one background proposal and the start of the next."""
+GATE_POLL_S = 0.2
 STORIES_MS = 7 * 86_400_000
 """How long the history of a resource, as `resource explain` shows it, is kept unless an operator changes that."""
 FLEET = FleetSettings()
@@ -537,8 +560,7 @@ class LeaderDefaults(ApplyListener):
 
     - the highest feature level that all members support;
     - the recording and retention of each resource's events;
-    - the cluster-wide brake. It is proposed only once there are enough holders to trigger it, so that a cluster with
-      no use for it does not write the brake's newer kind of operation to its log.
+    - the cluster-wide brake, once there are enough holders to trigger it.
 
     Settings that an operator has made are never overwritten.
     """
@@ -561,15 +583,19 @@ class LeaderDefaults(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        if self._leadership.leading and self._proposal.can_send and (operations := self._find_missing_defaults()):
+        if self._leadership.is_elected and self._proposal.can_send and (operations := self._find_missing_defaults()):
             self._proposal.send(self._queue.submit, operations)
+
+    async def retry_until(self, is_gate_open: Callable[[], bool]) -> None:
+        """Look for missing defaults until the gate opens. Before that, time stands still, and so no tick prompts it."""
+        while not is_gate_open():
+            self.on_progress()
+            await asyncio.sleep(GATE_POLL_S)
 
     def _find_missing_defaults(self) -> Sequence[Operation]:
         """Return the operations that set the missing defaults, as far as the cluster's feature level allows."""
         machine = self._machine
         operations: list[Operation] = []
-        if not machine.features.chronicles:
-            operations.append(KeepChronicles())
         if (level := machine.level_to_adopt) is not None:
             operations.append(AdoptLevel(level))
         if not machine.stories_ms_max:

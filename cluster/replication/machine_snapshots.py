@@ -17,7 +17,7 @@ from typing import override
 from garbagetruck.cluster.machine import restoring, snapshots
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.snapshots import Capture as MachineCapture
 from garbagetruck.cluster.machine.snapshots import Inspection, chunk_format
 from garbagetruck.cluster.machine.snapshots.chunk_format import Header

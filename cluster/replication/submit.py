@@ -18,7 +18,6 @@ from typing import override
 
 from garbagetruck.cluster.errors import (
     Draining,
-    FeatureNotEnabled,
     NoLeader,
     NoQuorum,
     NotLeader,
@@ -28,7 +27,6 @@ from garbagetruck.cluster.errors import (
 )
 from garbagetruck.cluster.gateway import Consistency, Gateway, Header, ReadView
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import ForwardedOperation
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.raft.log import ReplicatedLog
@@ -147,7 +145,6 @@ class NodeGateway(Gateway):
                 async with asyncio.timeout(remaining_s):
                     if leader_id == self._node_id:
                         return await self._leadership.transfer(to)
-                    self._check_transfer_supported(leader_id)
                     return await self._forwarder.transfer_leadership(leader_id, to)
             except TimeoutError as error:
                 raise OutcomeUnknown(
@@ -169,18 +166,6 @@ class NodeGateway(Gateway):
                 return await call(leader_id, deadline_s - loop.time())
             except (NotLeader, NoLeader, NoQuorum, Draining) as error:
                 await self._wait_before_retry(leader_deadline_s, error)
-
-    def _check_transfer_supported(self, leader_id: str) -> None:
-        """Raise `FeatureNotEnabled` unless every member supports forwarded leadership transfers.
-
-        A leader with an older feature level could not decode the request, and would drop the connection.
-        """
-        if not self._machine.readable_features.leadership_transfer:
-            needed = Features.leadership_transfer.level
-            raise FeatureNotEnabled(
-                f"a leadership transfer cannot be forwarded until every member has feature level {needed};"
-                f" send the request directly to the leader, {leader_id}"
-            )
 
     @override
     async def wait_applied_past(self, event_index: int) -> None:
@@ -235,7 +220,7 @@ class NodeGateway(Gateway):
         """Return the error that explains why no leader is available."""
         if self._leadership.leader_id is None:
             return NoLeader("no leader is known: too few nodes are up, or an election is going on; nothing was applied")
-        if not self._leadership.leading and self._applier.backlog_entries:
+        if not self._leadership.is_elected and self._applier.backlog_entries:
             backlog = self._applier.backlog_entries
             return Starting(f"this node was elected, and has {backlog} entries to apply first; nothing was applied")
         return NoQuorum(

@@ -12,7 +12,6 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from garbagetruck.moved import find_new_module_path
 from tests.architecture.checkout import PRODUCT_FOLDERS, handwritten_modules, project_table, statements, syntax_of
 
 MACHINE_MAY_IMPORT = frozenset(
@@ -82,7 +81,6 @@ def test_machine_imports_only_pure_project_code() -> None:
     pure = {
         f"garbagetruck.base.{each}"
         for each in (
-            "batching",
             "durations",
             "kinds",
             "namespace_settings",
@@ -119,14 +117,14 @@ def test_nothing_is_imported_without_its_prefix() -> None:
     assert {path: names for path, names in found.items() if names} == {}
 
 
-def test_nothing_is_imported_by_its_old_path():
-    also_run_by_releases = {Path(f"tests/released/{each}.py") for each in ("logs", "records", "replay_steps")}
+def test_only_machine_and_gate_ask_for_features():
+    """The contract `levels` forbids the import. A machine offers its features without one."""
     found = [
         f"{path}:{node.lineno}"
-        for path in sorted(set(handwritten_modules()) - also_run_by_releases)
-        for node in statements(syntax_of(path))
-        if isinstance(node, ast.ImportFrom)
-        and any(find_new_module_path(f"{node.module}.{each.name}") for each in node.names)
+        for path in handwritten_modules()
+        if path.parts[0] in PRODUCT_FOLDERS and not path.is_relative_to("cluster/machine")
+        for node in ast.walk(syntax_of(path))
+        if isinstance(node, ast.Attribute) and node.attr == "features"
     ]
     assert found == []
 

@@ -1,3 +1,5 @@
+"""The sampling of tables."""
+
 from itertools import combinations, product
 
 from tests.support.sizes import pairwise

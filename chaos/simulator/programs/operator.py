@@ -29,7 +29,6 @@ from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckErr
 from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld, ResourceBeingCleaned
 from garbagetruck.cluster.access.grants import format_proof_line
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, TICKET_HOLDER
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 
 CLEANUP = CleanupSettings(attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
 LIMITS = {
@@ -111,8 +110,6 @@ class Operator:
         self._braked = [name for name, (_, each) in namespaces.items() if each.enabled]
 
         async def apply_namespace_and_brake_settings(truck: Truck) -> None:
-            while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
-                await asyncio.sleep(RETRY_S)
             for name, (grace_s, each) in namespaces.items():
                 cleanup = replace(CLEANUP, grace_ms_min=int(grace_s * 1_000), silence_wait_ms=silence_wait_ms)
                 await truck.namespaces.set(name, cleanup=cleanup, brake=each)

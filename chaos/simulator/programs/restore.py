@@ -13,7 +13,7 @@ from garbagetruck.chaos.simulator.raft.host import Cluster, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER
 from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.machine.records import Succession
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.restoring import read_without_finishing_restore
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore

@@ -30,7 +30,6 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import NameIncarnation, PauseCleanups
 from garbagetruck.cluster.machine.snapshots.chunk_format import Header
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
@@ -169,11 +168,6 @@ class IncarnationKeeper:
         """
         machine = self.machine
         if not machine.incarnation_id:
-            if not machine.readable_features.incarnation_ids:
-                needed = Features.incarnation_ids.level
-                raise IncarnationNotReady(
-                    f"backups need feature level {needed} on all members, but the cluster is at {machine.feature_level}"
-                )
             naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
             await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
         incarnation = self.current_incarnation

@@ -22,10 +22,10 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster import errors
 from garbagetruck.cluster.backup.archiving.archiver import RETRY_S_MAX, TAKE_TIMEOUT_S, Archiver, NothingToCopy
 from garbagetruck.cluster.backup.archiving.recorder import Recorder
-from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overloaded
+from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
 from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.machine.records import MemberRecord, features
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.raft.cursor import LogCursor
 from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.snapshots.store import snapshot_file_name
@@ -345,8 +345,7 @@ class SnapshotFiles:
 class NodeSnapshots(SnapshotSource):
     """Creates, lists and verifies stored snapshots, and raises the API's errors. Runs on the node's main loop.
 
-    `service` is None if the node has no storage. A request is forwarded to a peer only if the peer's recorded feature
-    level is new enough for that request.
+    `service` is None if the node has no storage.
     """
 
     def __init__(
@@ -362,11 +361,6 @@ class NodeSnapshots(SnapshotSource):
     async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         if member is None:
             return await self.create_local_snapshot(request_id, timeout_s)
-        if not features.for_level(member.feature_level).peer_snapshots:
-            raise FeatureNotEnabled(
-                f"{member.id} supports feature level {member.feature_level}, but forwarding a snapshot request needs"
-                f" level {features.Features.peer_snapshots.level}: ask that node itself, at {member.api}"
-            )
         return await self._peers.create_snapshot(member.id, request_id, timeout_s=timeout_s)
 
     async def create_local_snapshot(self, request_id: str, timeout_s: float) -> SnapshotRecord:

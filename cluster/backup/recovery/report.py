@@ -8,7 +8,6 @@ from typing import Any
 
 from garbagetruck.cluster.backup.recovery.restore import Restored
 from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
-from garbagetruck.cluster.machine.records import features
 
 PROTECTION_MISSING = (
     " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
@@ -23,20 +22,10 @@ IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
     " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
 )
-NO_DOUBT = (
-    "At this node.feature_level, the cluster cannot protect restored resources. When you resume cleanups, a thing"
-    " whose hold or keep is missing from the backup will be deleted. To prevent that, remove the setting before you"
-    " start the node."
-)
-NO_REPEATS = (
-    " At node.feature_level {level}, clients cannot resend the keeps that the backup lacks, and a client whose ticket"
-    " the backup lacks is told that its file is gone. Unless you must go back to an older version, remove that"
-    " setting, and restore again into an empty folder."
-)
 
 
-def report(restored: Restored[Any], level: int) -> dict[str, Any]:
-    """Return the report of a restore. `level` is the restored node's feature level.
+def report(restored: Restored[Any]) -> dict[str, Any]:
+    """Return the report of a restore.
 
     If the node must still replay archived log entries, the report's counts are None, because the replay will change
     them.
@@ -50,8 +39,6 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
         counts = dict.fromkeys(counts)
     missing = _explain_missing_from_storage(source) if is_stored else _explain_missing_from_disk(source)
     missing += PROTECTION_MISSING
-    if not features.for_level(level).target_keeps:
-        missing += NO_REPEATS.format(level=level)
     return {
         "cluster_id": restored.identity.cluster_id,
         "incarnation": restored.incarnation,
@@ -63,7 +50,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
         "may_be_missing": missing,
-        "doubt": IN_DOUBT if features.for_level(level).doubts else NO_DOUBT,
+        "doubt": IN_DOUBT,
     }
 
 

@@ -51,8 +51,7 @@ from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.reads import Holdings, Queries
-from garbagetruck.cluster.machine.records import INCARNATION_MAX, LaterEntry, MemberRecord, Succession, features
-from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records import INCARNATION_MAX, LaterEntry, MemberRecord, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshots import build_header
 from garbagetruck.cluster.machine.state import State
@@ -193,7 +192,6 @@ def restore(
 
     The restore takes about as long as starting a node from `source` would. Raises RecoveryError.
     """
-    require_feature_level(settings, Features.restores.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     require_empty_destination(folder, source=source)
     with read_source(
@@ -203,11 +201,7 @@ def restore(
         # The source has no record of later restores, but `cluster.incarnation` in the configuration may reflect them.
         next_number = max(highest, settings.cluster.incarnation) + 1
         number = choose_incarnation(incarnation or next_number, highest)
-        # If the feature level is too low for an incarnation id, the id stays empty. The first leader that has a storage
-        # then generates it later.
-        supports_ids = features.for_level(settings.node.feature_level).incarnation_ids
-        incarnation_id = random.randbytes(ID_BYTES).hex() if supports_ids else ""
-        new = Incarnation(number, incarnation_id)
+        new = Incarnation(number, random.randbytes(ID_BYTES).hex())
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
         identity, succession = build_identity_and_restore_record(settings, new, origin=origin, random=random)
@@ -242,19 +236,8 @@ def build_identity_and_restore_record(
     )
     founder = _build_founder_record(settings, identity)
     ttls = dict(left_out or {})
-    if not features.for_level(settings.node.feature_level).namespace_waits:
-        ttls = {lost_ttls.CLUSTER: lost_ttls.longest_wait_ms(ttls)}
     for_all_ms = ttls.pop(lost_ttls.CLUSTER, 0)
     return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))
-
-
-def require_feature_level(settings: NodeSettings, needed: int) -> None:
-    """Raise RecoveryError if the node's configured feature level is below `needed`."""
-    if settings.node.feature_level < needed:
-        raise RecoveryError(
-            f"node.feature_level is {settings.node.feature_level}, but a restored state needs {needed}: set it to"
-            " that, or more"
-        )
 
 
 def choose_incarnation(wanted: int | None, highest: int) -> int:
@@ -412,7 +395,6 @@ def restore_from_storage(
 
     The password file, schema and timeouts come from `settings`. See `restore` for `random` and `data_dir`.
     """
-    require_feature_level(settings, Features.successions.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     section = build_storage_section(settings.storage, wanted.source)
     require_empty_destination(folder, source=section.folder)

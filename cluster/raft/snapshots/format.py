@@ -28,8 +28,7 @@ from garbagetruck.cluster.raft.wire import Natural
 FORMAT = 2
 """The newest snapshot format.
 
-A snapshot without a list of voting nodes is still written in format 1, which even the oldest nodes (feature level 1)
-can read.
+A snapshot without a list of voting nodes is written in format 1.
 """
 MAGIC = b"\xf3GTsnp\r\n"
 HEADER_BYTES = 4_096

@@ -461,7 +461,7 @@ class ForwardHandler:
                 return SnapshotResponse(
                     request.id, await self._take_snapshot(request.request_id, self._clamp_timeout_s(request))
                 )
-            if self._leadership.leading and not self._leadership.has_recent_majority_contact:
+            if self._leadership.is_elected and not self._leadership.has_recent_majority_contact:
                 raise NoQuorum("no majority answers the leader; nothing was applied")
             if isinstance(request, WorkRequest):
                 return await self._serve_work(request)

@@ -135,7 +135,12 @@ class PeerMesh(ConnectionListener):
             identity=identity,
             members=members,
             make_admission=lambda peer_ids: Admission(
-                identity, peer_ids, disks, entry_format=settings.entry_format, protocol=PEER.protocol
+                identity,
+                peer_ids,
+                disks,
+                entry_format=settings.entry_format,
+                entry_format_min=settings.entry_format_min,
+                protocol=PEER.protocol,
             ),
             settings=settings,
             refusals=self._refusals,

@@ -56,10 +56,7 @@ class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag="transfe
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapshot"):
-    """A request to any node to take a snapshot and copy it to the storage.
-
-    It needs feature level 4.
-    """
+    """A request to any node to take a snapshot and copy it to the storage."""
 
     id: int
     request_id: str
@@ -68,10 +65,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapsho
 
 
 class WorkRequest(msgspec.Struct, frozen=True, array_like=True, tag="work"):
-    """A cleanup worker's API call, which a follower has validated and relays to the leader.
-
-    The leader must be new enough to support this request (feature level 8).
-    """
+    """A cleanup worker's API call, which a follower has validated and relays to the leader."""
 
     id: int
     method: str
@@ -179,10 +173,7 @@ WireAddresses = tuple[str, str, str, str, str]
 
 
 class StreamRequest(msgspec.Struct, frozen=True, array_like=True, tag="stream"):
-    """A request to any node for the state of a session's stream on that node.
-
-    The node must be new enough to support this request (feature level 12).
-    """
+    """A request to any node for the state of a session's stream on that node."""
 
     id: int
     session_id: str
@@ -205,7 +196,7 @@ class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
     memory_low: bool = False
     """True if the requesting node's memory alarm is on."""
     check: tuple[str, ...] = ()
-    """If not empty, the receiver first checks its own health and its links to these nodes. Old versions ignore this."""
+    """If not empty, the receiver first checks its own health and its links to these nodes."""
     check_s: float = 0.0
     """The time limit for the health checks that `check` requests, in seconds."""
 

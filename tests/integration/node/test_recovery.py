@@ -194,9 +194,6 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
     with pytest.raises(RestoreRefused, match="maximum of 8191"):
         disaster.restore(new, incarnation=8_192)
     content = disaster.config.read_text()
-    disaster.config.write_text(content.replace("[node]", "[node]\nfeature_level = 1"))
-    with pytest.raises(RecoveryError, match=r"node\.feature_level is 1, but a restored state needs 2"):
-        disaster.restore(new)
     disaster.config.write_text(content.replace('id = "tests"', 'id = "another"'))
     with pytest.raises(RestoreRefused, match=r"belongs to cluster tests, and cluster\.id is another"):
         disaster.restore(new)

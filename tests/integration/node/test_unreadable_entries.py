@@ -11,16 +11,14 @@ import garbagetruck
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records import EventType
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
-from garbagetruck.cluster.machine.records.operations import AcquireLease, NoteDigest
-from garbagetruck.cluster.node.running import ServerNode
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_SERVED_MIN
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.raft.errors import SnapshotTooNew
 from tests.support.one_node import Place, prepared, running
 from tests.support.waiting import eventually
 
-OLDER = {"feature_level": "1"}
-BEFORE_CHRONICLES = {"feature_level": str(Features.chronicles.level - 1)}
-"""The highest level of which a leader writes nothing by itself, unless its state gives it cause."""
+OLDER = {"feature_level": str(LEVEL_SERVED_MIN)}
+TOO_NEW = f"has format {LEVEL_NEWEST}, but this node reads formats up to {LEVEL_SERVED_MIN}"
 
 
 @pytest.fixture
@@ -28,61 +26,31 @@ def place(tmp_path: Path) -> Place:
     return prepared(tmp_path)
 
 
-async def use_level_2(node: ServerNode) -> None:
-    index = node.core.applier.applied_index
-    await node.core.queue.submit((NoteDigest(index, 7),), timeout_s=20)
-
-
-@pytest.mark.long
-async def test_unused_feature_level_can_be_lowered(place: Place) -> None:
-    levels = []
-    for bootstrap, node_settings in ((True, BEFORE_CHRONICLES), (False, OLDER), (False, {})):
-        async with running(place, bootstrap=bootstrap, node=node_settings) as node:
-            await node.become_ready()
-            levels.append(node.core.machine.feature_level)
-            assert [each.feature_level for each in node.core.machine.members()] == levels[-1:]
-    assert levels == [Features.chronicles.level - 1, 1, LEVEL_NEWEST]
-    assert place.died == []
-
-
-async def test_level_2_entry_stops_level_1_node(place: Place) -> None:
-    async with running(place, bootstrap=True, node=BEFORE_CHRONICLES) as node:
+async def test_newer_entry_stops_node_of_previous_level(place: Place) -> None:
+    async with running(place, bootstrap=True) as node:
         await node.become_ready()
-        await use_level_2(node)
         index = node.core.applier.applied_index
     async with running(place, bootstrap=False, node=OLDER) as node:
         await eventually(lambda: bool(place.died))
         assert node.core.applier.applied_index < index
     assert isinstance(place.died[0], EntryTooNew)
-    assert f"entry {place.died[0].index} of the log is too new: batch has format 2" in str(place.died[0])
-    assert "set node.feature_level to 2" in str(place.died[0])
+    assert f"entry {place.died[0].index} of the log is too new: batch {TOO_NEW}" in str(place.died[0])
+    assert f"set node.feature_level to {LEVEL_NEWEST}" in str(place.died[0])
     place.died.clear()
     async with running(place, bootstrap=False) as node:
         await node.become_ready()
     assert place.died == []
 
 
-async def test_leaders_own_entry_stops_previous_level_node(place: Place) -> None:
-    async with running(place, bootstrap=True) as node:
+async def test_node_of_previous_level_refuses_newer_snapshot(place: Place) -> None:
+    async with running(place, bootstrap=True, snapshot_entries=100) as node:
         await node.become_ready()
-        await eventually(lambda: node.core.machine.features.chronicles)
-    async with running(place, bootstrap=False, node=BEFORE_CHRONICLES):
-        await eventually(lambda: bool(place.died))
-    assert isinstance(place.died[0], EntryTooNew)
-    assert f"batch has format {LEVEL_NEWEST}, but this node reads formats up to 3" in str(place.died[0])
-    assert f"set node.feature_level to {LEVEL_NEWEST}" in str(place.died[0])
-
-
-async def test_level_1_node_refuses_level_2_snapshot(place: Place) -> None:
-    async with running(place, bootstrap=True, node=BEFORE_CHRONICLES, snapshot_entries=100) as node:
-        await node.become_ready()
-        await use_level_2(node)
         snapshots = place.folder / "n1" / "raft" / "snapshots"
         async with garbagetruck.connect(place.api, timeout=30) as truck:
             while len(list(snapshots.glob("*.snap"))) < 2:
                 await truck.acquire(f"r/{node.core.applier.applied_index}", holder="h", ttl=600.0)
     before = sorted(path.name for path in snapshots.iterdir())
-    with pytest.raises(SnapshotTooNew, match="too new: snapshot has format 2, but this node reads formats up to 1"):
+    with pytest.raises(SnapshotTooNew, match=f"too new: snapshot {TOO_NEW}"):
         async with running(place, bootstrap=False, node=OLDER):
             raise AssertionError("it started")
     assert sorted(path.name for path in snapshots.iterdir()) == before, "nothing was set aside as damaged"

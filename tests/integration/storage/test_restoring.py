@@ -18,7 +18,6 @@ from garbagetruck.cli.app import app
 from garbagetruck.client import CleanupSettings, Lease, ResourceState, Truck
 from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
-    RecoveryError,
     RestoreRefused,
     SourceAway,
     SourceDamaged,
@@ -288,9 +287,6 @@ async def test_each_refusal_is_explained_without_a_password(server, tmp_path, cl
                 partial(restore_from_storage, settings, wanted, random=random.SystemRandom(), data_dir=tmp_path / "new")
             )
         assert "opensesame" not in str(caught.value)
-    cluster.config.write_text(cluster.config.read_text().replace("[node]", "[node]\nfeature_level = 2"))
-    with pytest.raises(RecoveryError, match="feature_level"):
-        restore(cluster, tmp_path / "new")
     assert is_storage_location(cluster.server.dsn)
     assert not is_storage_location(str(cluster.place.folder / "n1"))
 

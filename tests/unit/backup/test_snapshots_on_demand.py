@@ -167,10 +167,8 @@ async def test_node_without_storage_raises_storage_absent() -> None:
             await asked
 
 
-async def test_peer_request_needs_feature_level() -> None:
+async def test_silent_peer_is_unreachable() -> None:
     here = desk(Service())
-    with pytest.raises(errors.FeatureNotEnabled, match="ask that node itself, at there:1"):
-        await here.create(MemberRecord("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 3), "", timeout_s=1)
     with pytest.raises(errors.MemberUnreachable):
         await here.create(MemberRecord("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 4), "", timeout_s=1)
 

@@ -1,4 +1,4 @@
-"""A new cluster is at level 1 until its last founder has registered, and refuses most calls meanwhile."""
+"""A run begins only when the cluster has the feature level that it was started with."""
 
 from unittest.mock import AsyncMock
 
@@ -9,7 +9,7 @@ from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.v1.cluster_pb2 import ClusterStatus
 
 
-@pytest.mark.parametrize(("asked", "level"), [(None, LEVEL_NEWEST), (6, 6)])
+@pytest.mark.parametrize(("asked", "level"), [(None, LEVEL_NEWEST), (13, 13)])
 async def test_start_waits_for_feature_level(tmp_path, monkeypatch, asked, level):
     nodes = [{"id": each} for each in ("n1", "n2", "n3")]
     early = ClusterStatus(nodes=nodes, feature_level=1, warnings=["n3 can do more"])

@@ -15,6 +15,7 @@ from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_nod
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_feature_level
 from garbagetruck.cluster.machine.records.operations import (
     AddMember,
+    AdoptLevel,
     CreateCluster,
     Operation,
     RegisterMember,
@@ -24,26 +25,35 @@ from garbagetruck.cluster.machine.records.operations import (
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment
+from garbagetruck.cluster.replication.level_gate import LevelGate
 from tests.support.machine_driver import member
 from tests.unit.replication.gateway_rig import Node
-from tests.unit.replication.rig import NODE, acquire, turns
+from tests.unit.replication.rig import NODE, turns
 
 PORTS = (7_100, 7_150)
 """Of a node, and of the same one served from a copy of its folder."""
 
 
 def enrolment(
-    node: Node, folder: Path, *, cluster_id: str, disk_id: str, joined: bool = False, base_port: int = 7_100
+    node: Node,
+    folder: Path,
+    *,
+    cluster_id: str,
+    disk_id: str,
+    joined: bool = False,
+    base_port: int = 7_100,
+    nodes: int = 1,
 ) -> Enrolment:
     folder.mkdir(exist_ok=True)
-    options = UpOptions(data_dir=folder, nodes=1, base_port=base_port)
+    options = UpOptions(data_dir=folder, nodes=nodes, base_port=base_port)
     cluster = plan_cluster(options, new_cluster_id=cluster_id)
     write_node_configs(cluster, options)
     settings = load_settings(cluster.nodes[0].config, {}).settings
     identity = NodeIdentity(
         cluster_id=cluster_id, node_id=NODE, disk_id=disk_id, incarnation=1, has_journal=True, joined=joined
     )
-    return Enrolment(settings=settings, identity=identity, machine=node.machine, version="1")
+    gate = LevelGate(node_id="n1", machine=node.machine, is_catching_up=bool)
+    return Enrolment(settings=settings, identity=identity, machine=node.machine, gate=gate, version="1")
 
 
 @pytest.mark.parametrize(
@@ -113,7 +123,16 @@ async def test_a_node_that_joined_founds_no_cluster(node: Node, tmp_path: Path) 
     assert [type(each) for each in joiner.build_first_batch_operations()] == [RegisterMember]
 
 
-async def test_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
+async def test_founders_that_have_not_started_hold_no_level_back(node: Node, tmp_path: Path) -> None:
+    await node.lead()
+    founder = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk", nodes=3)
+    await committed(node, *founder.build_first_batch_operations())
+    assert [each.version for each in node.machine.members()] == ["1", "", ""]
+    assert node.machine.level_to_adopt == LEVEL_NEWEST
+
+
+async def test_i3_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
+    """A leader repeats them if it has not replayed its log yet, and its peers may have a lower level."""
     opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").build_first_batch_operations()
     assert {required_feature_level(each) for each in opening} == {1}
 
@@ -127,7 +146,7 @@ async def test_joiner_with_other_disk_is_refused(node: Node, tmp_path: Path) -> 
         await registering  # it asked the leader, which knows
 
 
-async def test_peer_address_is_registered_once_level_allows(node: Node, tmp_path: Path) -> None:
+async def test_peer_address_is_registered_once_gate_opens(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -136,7 +155,7 @@ async def test_peer_address_is_registered_once_level_allows(node: Node, tmp_path
     assert node.machine.members()[0].peer == ""
     assert node.machine.feature_level == LEVEL_NEWEST
     keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
-    await committed(node, acquire(1))
+    await committed(node, AdoptLevel(LEVEL_NEWEST))
     await turns(30)
     assert node.machine.members()[0].peer == "127.0.0.1:7501"
     assert enrolling.complete
@@ -160,7 +179,8 @@ async def test_refused_record_update_is_not_retried(node: Node, tmp_path: Path) 
     node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
-    await committed(node, AddMember(node.machine.clock_ms, "", "op", replace(member(2), http="127.0.0.1:7501")))
+    taker = replace(member(2), http="127.0.0.1:7501")
+    await committed(node, AdoptLevel(LEVEL_NEWEST), AddMember(node.machine.clock_ms, "", "op", taker))
     await turns(30)
     assert keeping.done()
     assert keeping.exception() is None
@@ -175,6 +195,7 @@ async def test_i2_node_exits_if_folder_copy_is_served(node: Node, tmp_path: Path
     keeping = []
     for each in places:
         await each.register(node.gateway)
+        await committed(node, AdoptLevel(LEVEL_NEWEST))
         keeping.append(asyncio.create_task(each.keep_record_current(node.gateway)))
         await turns(30)
     ended = [each for each in keeping if each.done()]
@@ -191,7 +212,7 @@ async def test_readded_node_accepts_respelled_addresses(node: Node, tmp_path: Pa
     node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
-    await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
+    await committed(node, AdoptLevel(LEVEL_NEWEST), AddMember(node.machine.clock_ms, "", "op", member(2)))
     await committed(node, RegisterMember(member(2, version="1", disk_id="disk-2")), SettleMember("n2", "voter"))
     for _ in range(3):
         await committed(node, RemoveMember(node.machine.clock_ms, "", "op", NODE))

@@ -8,6 +8,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CleanupSettings
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment
+from garbagetruck.cluster.replication.level_gate import LevelGate
 from tests.support.machine_driver import MachineDriver
 
 
@@ -21,8 +22,10 @@ def opening(tmp_path):
 
     def of(grace):
         settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": grace}).settings
+        machine = Machine()
+        gate = LevelGate(node_id="n1", machine=machine, is_catching_up=bool)
         return Enrolment(
-            settings=settings, identity=identity, machine=Machine(), version="1"
+            settings=settings, identity=identity, machine=machine, gate=gate, version="1"
         ).build_first_batch_operations()
 
     return of

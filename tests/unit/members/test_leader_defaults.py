@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoQuorum
 from garbagetruck.cluster.machine.records import FleetBrake, FleetSettings
-from garbagetruck.cluster.machine.records.features import Features, required_feature_level
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
+    AdoptLevel,
     BoundStories,
-    KeepChronicles,
     Operation,
     RegisterMember,
     SetFleetBrake,
@@ -19,8 +19,6 @@ from garbagetruck.cluster.machine.records.operations import (
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.replication.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
 from tests.unit.replication.rig import Rig, turns
-
-LEVEL = required_feature_level(SetFleetBrake(0, "", "", FleetSettings()))
 
 
 class RecordingQueue:
@@ -39,8 +37,8 @@ class RecordingQueue:
 
 
 @asynccontextmanager
-async def leading(*, level: int = LEVEL, error: Exception | None = None) -> AsyncIterator[tuple[Rig, RecordingQueue]]:
-    """A leader, in a cluster whose members read up to `level`, and its queue, which fails with `error`."""
+async def leading(*, error: Exception | None = None) -> AsyncIterator[tuple[Rig, RecordingQueue]]:
+    """A leader, and its queue, which fails with `error`."""
     rig = Rig()
     queue = RecordingQueue(rig)
     queue.error = error
@@ -55,7 +53,7 @@ async def leading(*, level: int = LEVEL, error: Exception | None = None) -> Asyn
     await rig.start()
     await rig.lead()
     await rig.create()
-    registrations = [RegisterMember(replace(each, feature_level=level)) for each in rig.machine.members()]
+    registrations = [RegisterMember(replace(each, feature_level=LEVEL_NEWEST)) for each in rig.machine.members()]
     await rig.queue.submit(registrations, timeout_s=1)
     await turns()
     try:
@@ -82,20 +80,8 @@ def made_by(rig: Rig) -> FleetBrake:
     return made
 
 
-async def test_chronicles_start_at_their_feature_level() -> None:
-    async with leading(level=Features.chronicles.level - 1) as (rig, queue):
-        await hold(rig, 1)
-        assert queue.sent == []
-        registrations = [RegisterMember(replace(each, feature_level=LEVEL)) for each in rig.machine.members()]
-        await rig.queue.submit(registrations, timeout_s=1)
-        await turns()
-        assert rig.machine.features.chronicles
-        await hold(rig, 1)
-        assert queue.sent == [KeepChronicles()]
-
-
 async def test_default_story_age_yields_to_operator_value() -> None:
-    async with leading(level=required_feature_level(BoundStories(0, "", "", STORIES_MS))) as (rig, _):
+    async with leading() as (rig, _):
         await hold(rig, 1)
         assert rig.machine.stories_ms_max == STORIES_MS
         await rig.queue.submit((BoundStories(0, "", "ann", 30 * STORIES_MS),), timeout_s=1)
@@ -114,13 +100,6 @@ async def test_fleet_brake_is_created_with_enough_holders() -> None:
         assert made_by(rig) == made
 
 
-async def test_fleet_brake_waits_for_feature_level() -> None:
-    async with leading(level=LEVEL - 1) as (rig, _):
-        await hold(rig, 9)
-        assert rig.machine.fleet_brake is None
-        assert rig.machine.feature_level < LEVEL
-
-
 async def test_operator_fleet_brake_settings_are_kept() -> None:
     async with leading() as (rig, _):
         settings = FleetSettings(enabled=False)
@@ -132,13 +111,13 @@ async def test_operator_fleet_brake_settings_are_kept() -> None:
 
 async def test_failed_proposal_retries_after_delay() -> None:
     async with leading(error=NoQuorum("nobody answers")) as (rig, queue):
-        assert queue.sent == [KeepChronicles()]
+        assert [type(each) for each in queue.sent] == [AdoptLevel, BoundStories]
         queue.error = None
         await rig.queue.submit((AcquireLease(0, "default", "q", "l", "r", "h", 60_000),), timeout_s=1)
         await turns()
-        assert queue.sent == [KeepChronicles()]
+        assert [type(each) for each in queue.sent] == [AdoptLevel, BoundStories]
         await hold(rig, 1)
-        assert rig.machine.features.chronicles
+        assert rig.machine.level_used == LEVEL_NEWEST
         assert rig.fatal == []
 
 

@@ -13,7 +13,8 @@ from tests.support.waiting import eventually
 
 def health_under(leader):
     log = SimpleNamespace(status=SimpleNamespace(leader=leader, commit_index=7))
-    return Health(log, SimpleNamespace(applied_index=7), SimpleNamespace(complete=True), can_reach=bool)
+    gate = SimpleNamespace(is_open=lambda: True, reason_closed=str)
+    return Health(log, SimpleNamespace(applied_index=7), SimpleNamespace(complete=True), gate, can_reach=bool)
 
 
 def test_not_ready_if_leader_peer_port_is_unreachable() -> None:

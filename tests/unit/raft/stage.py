@@ -163,7 +163,7 @@ class StageNode:
         return FakeLink(self.connections, self._clock, expected=peer_id, names=names).open()
 
     def hello_from(self, peer_id: str) -> wire.Hello:
-        return wire.Hello(wire.PROTOCOL, "c", 1, peer_id, f"disk-{peer_id}", self.node_id, wire.MEMBERSHIP_FORMAT)
+        return wire.Hello(wire.PROTOCOL, "c", 1, peer_id, f"disk-{peer_id}", self.node_id, wire.FORMAT)
 
     def connect(self, peer_id: str) -> None:
         if isinstance(self.transport, BareTransport):

@@ -1,7 +1,6 @@
 """Hazard 17: the voters change one at a time, when the entry is applied, and no restart goes back behind that."""
 
 import pytest
-from msgspec.structs import replace
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, NotLeader
@@ -102,14 +101,6 @@ class TestALeader:
             == "only 1 of the resulting 2 voters are connected; a majority is needed"
         )
         assert ask(node, RemoveVoter("n3")) is None
-
-    def test_change_is_refused_with_old_format_peer(self, stage: Stage) -> None:
-        node = leader(stage)
-        connection = node.connections.get("n3")
-        assert connection is not None
-        assert connection.hello is not None
-        connection.hello = replace(connection.hello, format=1)
-        assert "does not support voter changes" in reason(ask(node, RemoveVoter("n3")))
 
     def test_change_is_refused_in_old_term_or_transfer(self, stage: Stage) -> None:
         node = leader(stage)

@@ -8,7 +8,7 @@ import structlog
 from msgspec.structs import replace
 
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.connections import Admission
+from garbagetruck.cluster.raft.connections import TOO_OLD, Admission
 from garbagetruck.cluster.raft.errors import JournalDamaged
 from garbagetruck.cluster.raft.network import PEERS_MAX, REPEAT_AFTER_S, Refusals
 from garbagetruck.cluster.raft.settings import Identity
@@ -30,6 +30,13 @@ class TestAdmission:
     def test_greeting_announces_entry_format(self, tmp_path: Path) -> None:
         identity, disks = Identity("c", "n2", "disk-n2"), PeerDisks(tmp_path / "peers.json")
         assert Admission(identity, frozenset(), disks, entry_format=2).build_hello(to="n1").format == 2
+
+    def test_peer_with_too_old_a_format_is_refused_and_not_recorded(self, tmp_path: Path) -> None:
+        identity, disks = Identity("c", "n2", "disk-n2"), PeerDisks(tmp_path / "peers.json")
+        admission = Admission(identity, frozenset({"n3"}), disks, entry_format=14, entry_format_min=13)
+        assert admission.reason_to_refuse(replace(HELLO, format=12), None, None) == TOO_OLD
+        assert not (tmp_path / "peers.json").exists()
+        assert admission.reason_to_refuse(replace(HELLO, format=13), None, None) is None
 
     def test_a_peer_is_let_in(self, admission: Admission) -> None:
         assert admission.reason_to_refuse(HELLO, None, None) is None
@@ -88,7 +95,7 @@ class TestHandshake:
         node = stage.node("n2", connected=False)
         link = node.accept()
         link.hear(HELLO)
-        assert link.sent == [replace(HELLO, node_id="n2", disk_id="disk-n2", to="n3", answers_checks=True)]
+        assert link.sent == [replace(HELLO, node_id="n2", disk_id="disk-n2", to="n3")]
         assert link.frame_bytes_max == FRAME_BYTES_MAX
         link.hear(appending(1, 1, 0, [1]))
         assert node.consensus.leader == "n3"
@@ -118,7 +125,7 @@ class TestHandshake:
     def test_a_refusal_ends_the_connection(self, stage: Stage) -> None:
         node = stage.node("n3", connected=False)
         link = node.dial("n1")
-        assert link.sent == [wire.Hello(wire.PROTOCOL, "c", 1, "n3", "disk-n3", "n1", wire.FORMAT, answers_checks=True)]
+        assert link.sent == [wire.Hello(wire.PROTOCOL, "c", 1, "n3", "disk-n3", "n1", wire.FORMAT)]
         link.hear(wire.Refused("another disk than before"))
         assert not link.is_open
         assert node.refusals.counts == {"refused by peer": 1}

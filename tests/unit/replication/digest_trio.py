@@ -97,9 +97,6 @@ class Silent:
 
 @dataclass
 class Trio:
-    """`level` is that of all members."""
-
-    level: int = 2
     monotonic: Monotonic = field(default_factory=Monotonic)
     nodes: dict[str, Node] = field(init=False)
     payloads: list[bytes] = field(default_factory=list)
@@ -115,7 +112,7 @@ class Trio:
         self.let_through.set()
         self.nodes = {each: Node(self, each) for each in NAMES}
         self.nodes["n1"].leading = True
-        members = tuple(replace(MEMBER, id=each, feature_level=self.level) for each in NAMES)
+        members = tuple(replace(MEMBER, id=each, feature_level=2) for each in NAMES)
         self.commit(EnterEpoch("n1"), CreateCluster("c1", 1, members))
 
     def commit(self, *operations: Operation) -> Sequence[Outcome]:

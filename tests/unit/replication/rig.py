@@ -187,6 +187,7 @@ class Rig:
         self.low_on_space = frozenset()
         self.call_after_pause = lambda go_on: go_on()
         self.machine = Machine()
+        self.is_gate_open = lambda: True
         self.clock_settings = clock or ClockSection()
         self.clock = ClusterClock(
             monotonic_ns=self.monotonic,
@@ -225,6 +226,7 @@ class Rig:
             monotonic_ns=self.monotonic,
             on_fatal=self.fatal.append,
             clients_can_connect=lambda: True,
+            is_gate_open=lambda: self.is_gate_open(),  # noqa: PLW0108 - a test replaces it
         )
         self.applier.add_listeners(self.leadership)
 

@@ -30,15 +30,6 @@ async def test_digest_is_logged_again_after_enough_entries() -> None:
     assert trio.last_note == NOTED_AFTER_ENTRIES + EVERY_ENTRIES
 
 
-async def test_no_digest_is_logged_below_feature_level() -> None:
-    trio = Trio(level=1)
-    for _ in range(4 * EVERY_ENTRIES):
-        trio.commit()
-    trio.monotonic.advance_ms(120_000)
-    await trio.settle()
-    assert trio.last_note == 0
-
-
 async def test_i3_diverged_follower_pauses_all_then_exits() -> None:
     trio = Trio()
     await trio.until_noted()

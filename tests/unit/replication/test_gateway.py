@@ -7,7 +7,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from garbagetruck.cluster.errors import Draining, FeatureNotEnabled, NoLeader, StorageLow, TransferFailed
+from garbagetruck.cluster.errors import Draining, NoLeader, StorageLow, TransferFailed
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.machine.records.codec import decode_outcomes, encode_operations
@@ -134,15 +134,6 @@ async def test_failed_transfer_keeps_leader(node: Node, monkeypatch: pytest.Monk
 
 async def test_follower_forwards_transfer_to_leader(node: Node) -> None:
     peer = node.link.handlers["n2"] = ScriptedPeer("NOT_LEADER", "TRANSFER_FAILED", "handed over")
-    await node.lead()
-    await node.create()
-    record = replace(node.machine.members()[0], feature_level=1)
-    await node.queue.submit((RegisterMember(record),), timeout_s=20)
-    node.log.follow(2, "n2")
-    with pytest.raises(FeatureNotEnabled, match="directly to the leader, n2"):
-        await node.gateway.transfer_leadership("n3", timeout_s=20)
-    await node.lead(3)
-    await node.queue.submit((RegisterMember(replace(record, feature_level=2)),), timeout_s=20)
     node.log.follow(4, "n2")
     with pytest.raises(TransferFailed):
         await node.gateway.transfer_leadership("n3", timeout_s=20)

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import override
 
 from garbagetruck.cluster.machine.records import Absence, HolderKey, ResourceKey, Returning
-from garbagetruck.cluster.machine.records import Admission as Admission  # noqa: PLC0414 - for `moved.py`
 from garbagetruck.cluster.machine.state.indexes import Multimap
 from garbagetruck.cluster.machine.state.tables.base import DigestSum
 from garbagetruck.cluster.machine.state.tables.plain_tables import PlainTable, Table
