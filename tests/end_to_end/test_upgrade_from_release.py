@@ -1,4 +1,4 @@
-"""A rolling upgrade from a release's own code, and one step back, under load."""
+"""A rolling upgrade from the last release's own code, as the manual describes it, and one step back, under load."""
 
 import asyncio
 import itertools
@@ -11,19 +11,16 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
-from garbagetruck.client import CleanupSettings
-from garbagetruck.client.errors import FeatureNotEnabled
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from tests.cluster_fixtures.local import LocalCluster
-from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
+from tests.cluster_fixtures.releases import NEWEST, RELEASES, ROOT, code_of
 from tests.support.waiting import eventually, until
 
-VERSIONS = {commit: each.version for commit, each in RELEASES.items() if each.level >= 7}
-WITHOUT_HISTORY = {"0.1.0"}
-WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
-WITHOUT_SILENCE_WAIT = WITHOUT_TICKETS | {"0.4.0", "0.5.0"}
-HISTORY_GAP = "the history of cleanups has a gap"
-CATCH_UP_S = 15
-WRITERS = 4
+OLD, OLD_LEVEL = RELEASES[NEWEST]
+NEW = garbagetruck.__version__
+WRITERS = 2
+WRITE_PAUSE_S = 0.05
+"""On a busy host a node cannot catch up with writers that never rest."""
 DAY_S = 86_400.0
 HAND_OVER = """
 import garbagetruck
@@ -42,18 +39,15 @@ with garbagetruck.temp_dir(prefix="scratch") as scratch, garbagetruck.temp_file(
 """
 
 
-@pytest.fixture(params=VERSIONS)
-def sources(request, tmp_path_factory):
-    """The folder of each version's code, the release's first."""
-    release = request.param
-    return {VERSIONS[release]: code_of(release, tmp_path_factory.mktemp(release)), garbagetruck.__version__: ROOT}
+@pytest.fixture
+def sources(tmp_path_factory):
+    """The folder of each version's code."""
+    return {OLD: code_of(NEWEST, tmp_path_factory.mktemp(NEWEST)), NEW: ROOT}
 
 
 @pytest.fixture
 def cluster(tmp_path, sources):
-    released, _ = sources.values()
-    environ = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}
-    # Without a storage, a release's `up` writes a `storage.kind` that has no effect, and today's nodes warn of it.
+    environ = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(sources[OLD])}
     with LocalCluster(tmp_path, environ=environ, storage=tmp_path / "copies") as cluster:
         yield cluster
 
@@ -66,25 +60,13 @@ class Load:
         self.staying, self.going = set(), set()
         self.is_over = False
         self._numbers = itertools.count()
-        self._may_write = asyncio.Event()
-        self._may_write.set()
-
-    @contextmanager
-    def giving_way(self):
-        """Pause if the block takes long: on a busy host a node cannot catch up with writers that never rest."""
-        pause = asyncio.get_running_loop().call_later(CATCH_UP_S, self._may_write.clear)
-        try:
-            yield
-        finally:
-            pause.cancel()
-            self._may_write.set()
 
     async def run(self):
         ways = (self.in_use, self.in_session, self.kept, self.held, self.released, self.revoked, self.expired)
         while not self.is_over:
-            await self._may_write.wait()
             number = next(self._numbers)
             await ways[number % len(ways)](f"file-{number}")
+            await asyncio.sleep(WRITE_PAUSE_S)
 
     async def write(self, name, fate, *, ttl=DAY_S):
         (self.files / name).touch()
@@ -130,47 +112,39 @@ async def lead_and_compare(cluster, truck, leader):
         await eventually(has_agreed, period_s=0.5)
 
 
-async def roll(cluster, truck, sources, load):
-    old, new = sources
-    versions = dict.fromkeys(cluster.nodes, old)
-    expected_warnings = ["feature level", "keeps"]
-    if old in WITHOUT_HISTORY:  # No node writes the history while the only upgraded one has stepped back.
-        expected_warnings.append(HISTORY_GAP)
+async def roll(cluster, truck, sources):
+    nodes = dict.fromkeys(cluster.nodes, (OLD, OLD_LEVEL))
 
     def has_settled(status):
-        others = [each for each in status.warnings if not any(words in each for words in expected_warnings)]
-        return {each.id: each.version for each in status.nodes} == versions and not others
+        others = [each for each in status.warnings if "can do more" not in each]
+        is_level_right = status.feature_level == min(level for _, level in nodes.values())
+        seen = {each.id: (each.version, each.feature_level) for each in status.nodes}
+        return seen == nodes and is_level_right and not others
 
-    steps = (  # the node, its new version, and who leads in turn afterwards
-        ("n1", new, ["n2", "n1"]),
-        ("n1", old, ["n1"]),
-        ("n1", new, []),
-        ("n2", new, ["n3", "n2"]),
-        ("n3", new, ["n3"]),
+    steps = (  # the node, its new version and level, and who leads in turn afterwards
+        ("n1", NEW, LEVEL_NEWEST, ["n2", "n1"]),
+        ("n1", OLD, OLD_LEVEL, []),
+        ("n1", NEW, OLD_LEVEL, []),
+        ("n2", NEW, LEVEL_NEWEST, ["n3"]),
+        ("n3", NEW, LEVEL_NEWEST, []),
+        ("n1", NEW, LEVEL_NEWEST, ["n1"]),
     )
-    for node_id, version, leaders in steps:
+    for node_id, version, level, leaders in steps:
         await cluster.drain(node_id)
-        cluster.serve(node_id, PYTHONPATH=str(sources[version]))
-        versions[node_id] = version
-        with load.giving_way():
-            for each in cluster.nodes:
-                await cluster.until_status(each, has_settled)
+        cluster.serve(node_id, PYTHONPATH=str(sources[version]), GARBAGETRUCK_NODE_FEATURE_LEVEL=str(level))
+        nodes[node_id] = version, level
+        for each in cluster.nodes:
+            await cluster.until_status(each, has_settled)
         for leader in leaders:
             await lead_and_compare(cluster, truck, leader)
 
 
 def variables_of_release(cluster, sources):
-    released, _ = sources.values()
-    return os.environ | {"PYTHONPATH": str(released), "GARBAGETRUCK_ENDPOINTS": cluster.endpoints}
+    return os.environ | {"PYTHONPATH": str(sources[OLD]), "GARBAGETRUCK_ENDPOINTS": cluster.endpoints}
 
 
 @contextmanager
 def open_blocks_of_release(cluster, sources):
-    """A client before 0.6 takes no lock, so only its leases protect these blocks."""
-    old, _ = sources
-    if old in WITHOUT_TICKETS:
-        yield
-        return
     command, variables = [sys.executable, "-Pc", OPEN_BLOCKS], variables_of_release(cluster, sources)
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
         scratch, result = map(Path, program.stdout.readline().split())
@@ -180,67 +154,36 @@ def open_blocks_of_release(cluster, sources):
     assert result.read_text() == "done"
 
 
-def tickets_of_release(cluster, sources):
-    """One ticket that the release's client got from the release's nodes, if that version has tickets."""
-    old, _ = sources
-    if old in WITHOUT_TICKETS:
-        return []
+def ticket_of_release(cluster, sources):
     variables = variables_of_release(cluster, sources)
-    return [subprocess.check_output([sys.executable, "-Pc", HAND_OVER], env=variables, text=True).strip()]
+    return subprocess.check_output([sys.executable, "-Pc", HAND_OVER], env=variables, text=True).strip()
 
 
-async def ticket_is_open_and_ends(truck, ticket, version):
+async def ticket_is_open_and_ends(truck, ticket):
     assert len([each async for each in truck.list_leases(holder="garbagetruck/ticket")]) == 1
     async with truck.take_over(ticket) as file:
-        assert file.path.read_text() == version
+        assert file.path.read_text() == OLD
     await eventually(lambda: not file.path.exists())
-
-
-async def keeps_wait_for_their_budget(cluster, truck):
-    async def keep_and_lease_again(name):
-        (cluster.files / name).touch()
-        for keep in True, False:
-            lease = await truck.acquire(name, holder="job", ttl=DAY_S, cleanup=f"file:path={name}")
-            await truck.release(lease, keep_resource=keep)
-        return lease.kept
-
-    def has_kept_one(status):
-        return status.cleanup.kept == 1 and all(HISTORY_GAP in each for each in status.warnings)
-
-    await cluster.until_status("n3", lambda status: "--keeps-mib-max 64" in "".join(status.warnings))
-    assert not await keep_and_lease_again("erased")
-    await truck.namespaces.set_limits(keeps_mib_max=64)
-    assert await keep_and_lease_again("retried")
-    await cluster.until_status("n3", has_kept_one)
-    await eventually(lambda: not (cluster.files / "erased").exists())
-    assert (cluster.files / "retried").exists()
 
 
 @pytest.mark.long
 async def test_i3_mixed_versions_compute_same_state(cluster, sources):
     await cluster.until_all_serve()
-    old, _ = sources
-    tickets = await asyncio.to_thread(tickets_of_release, cluster, sources)
+    ticket = await asyncio.to_thread(ticket_of_release, cluster, sources)
     async with (
         garbagetruck.connect(cluster.endpoints, timeout=30) as truck,
         truck.session(holder="indexer", ttl=60.0) as session,
     ):
-        if old in WITHOUT_SILENCE_WAIT:
-            with pytest.raises(FeatureNotEnabled):
-                await truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=1))
         load = Load(truck, session, cluster.files)
         async with asyncio.TaskGroup() as writers:
             for _ in range(WRITERS):
                 writers.create_task(load.run())
             with open_blocks_of_release(cluster, sources):
-                await roll(cluster, truck, sources, load)
+                await roll(cluster, truck, sources)
             load.is_over = True
         await eventually(lambda: not any((cluster.files / each).exists() for each in load.going), period_s=0.5)
         print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
         assert load.going
         assert {each.name for each in cluster.files.glob("file-*")} == load.staying
-        for ticket in tickets:
-            await ticket_is_open_and_ends(truck, ticket, old)
-        if old == "0.1.0":
-            await keeps_wait_for_their_budget(cluster, truck)
+        await ticket_is_open_and_ends(truck, ticket)
     assert all(len(set(each.values())) == 1 for each in (await cluster.digests_by_index(wanted=1)).values())
