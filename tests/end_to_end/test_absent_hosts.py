@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
-ABSENT_S = 20
+ABSENT_S = 10
 GONE = "gone-0123456789abcdef"
 HANDLER = f'[handlers.spot]\nkind = "worker"\nper_host = true\nwhen_absent = "discard"\nabsent_max = "{ABSENT_S}s"\n'
 

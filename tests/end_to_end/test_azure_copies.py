@@ -1,4 +1,4 @@
-"""Real nodes tell the truth about what Azure keeps. The account is a stand-in, because Azurite keeps nothing."""
+"""A real node tells the truth about what Azure keeps. The account is a stand-in, because Azurite keeps nothing."""
 
 import asyncio
 from contextlib import ExitStack
@@ -9,7 +9,7 @@ import pytest
 import garbagetruck
 from garbagetruck import Cleanup, NotErased
 from garbagetruck.client import CleanupSettings
-from tests.cluster_fixtures.local import steady_cluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.integration.cleanup.azure_blobs.stand_in import StandIn
 from tests.integration.cleanup.azure_server import connection_string
 from tests.support.azure import write_handlers
@@ -31,7 +31,8 @@ async def azure():
 async def truck(azure, tmp_path):
     handlers = write_handlers(tmp_path, SimpleNamespace(connection_string=connection_string(azure.url)))
     stack = ExitStack()  # It is entered and left in a thread, because the stand-in answers on this loop.
-    cluster = await asyncio.to_thread(stack.enter_context, steady_cluster(tmp_path / "cluster", handlers=handlers))
+    cluster = LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers)
+    await asyncio.to_thread(stack.enter_context, cluster)
     try:
         async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
             settings = CleanupSettings(grace_ms_min=0, attempts_max=ATTEMPTS_MAX, retry_delay_ms_min=100)
@@ -45,7 +46,7 @@ async def test_i20_erasure_ends_only_when_the_soft_deleted_blob_is_gone(azure, t
     azure.has_soft_delete = True
     azure.put(KEY)
     with pytest.raises(NotErased, match="soft-deleted blob until about") as waiting:
-        await truck.erase(f"az://media/{KEY}", reason="request 4711", timeout=15)
+        await truck.erase(f"az://media/{KEY}", reason="request 4711", timeout=10)
     assert [each.is_deleted for each in azure.copies] == [True]
     azure.copies.clear()
     await truck.cleanups.retry(waiting.value.erasure.resource)

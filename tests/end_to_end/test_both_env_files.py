@@ -1,29 +1,11 @@
-"""Both clients take their variables from an env file with quotes, spaces or CRLF."""
+"""Both clients refuse a variable that an env file has left with quotes or a line end."""
 
 import pytest
 
-from tests.unit.api.callers import token
+from tests.end_to_end.apps import refuses
 
 
-@pytest.mark.parametrize("form", ['"{}"', "{}\r", " '{}' \r"])
-def test_block_works(app, node, folder, monkeypatch, form):
-    variables = {
-        "ENDPOINTS": node.api,
-        "NAMESPACE": "default",
-        "TOKEN": token("app"),
-        "TOKEN_FILE": "",
-        "TLS_AUTHORITY": "",
-        "FAIL_FAST": "0",
-        "DIR": folder,
-    }
-    for name, value in variables.items():
-        monkeypatch.setenv(f"GARBAGETRUCK_{name}", form.format(value))
-    with app.temp_file() as file:
-        assert file.path.parent == folder
-
-
-def test_token_file_may_have_quotes(app, tmp_path, monkeypatch):
-    (tmp_path / "token").write_text(f'"{token("app")}"\r\n')
-    monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", f'"{tmp_path}/token"\r')
-    with app.temp_file() as file:
-        assert file.lease.holder.startswith("app-")
+@pytest.mark.parametrize(("value", "cause"), [('"default"', "has quotes"), ("default\r", "has a line end")])
+def test_error_names_the_variable_and_the_cause(app, monkeypatch, value, cause):
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", value)
+    refuses(f"GARBAGETRUCK_NAMESPACE.*{cause}", app.temp_file)

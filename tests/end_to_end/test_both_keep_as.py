@@ -203,16 +203,15 @@ def test_i14_kept_link_into_a_temporary_thing_warns(app):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("job", ["ticket", "file", "folder"])
+@pytest.mark.parametrize("job", ["ticket", "folder"])
 def test_i14_kill_at_each_step_leaves_old_or_new(app, new_app, admin, folder, job):
     """A message is delivered to a program that is killed, one step later each time, and then twice more."""
     name, was_new, results = "a" if job == "folder" else "", [], []
 
     def deliver(to, step=None):
         """Returns whether the program was killed."""
-        make = to.temp_dir if job == "folder" else to.temp_file
         try:
-            with to.use(ticket, ttl=2) if ticket else make(folder, ttl=2) as thing:
+            with to.use(ticket, ttl=2) if ticket else to.temp_dir(folder, ttl=2) as thing:
                 if not ticket:
                     (thing / name).write_text(NEW)
                 if step is not None:
@@ -228,9 +227,8 @@ def test_i14_kill_at_each_step_leaves_old_or_new(app, new_app, admin, folder, jo
     for step in itertools.count():
         results.append(folder / f"{step:02}")
         file, ticket = results[-1] / name, None
-        if job != "folder":
-            file.write_text("old")
         if job == "ticket":
+            file.write_text("old")
             with temp_file(folder) as upload:
                 upload.path.write_text(NEW)
                 ticket = upload.hand_over("1h")

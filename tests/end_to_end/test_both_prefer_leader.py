@@ -32,7 +32,7 @@ async def nodes_of_a_new_client(driver, three):
     return used
 
 
-@pytest.mark.parametrize("setting", ["0", '"off"\r'], indirect=True)
+@pytest.mark.parametrize("setting", ["0", "off"], indirect=True)
 async def test_clients_spread_over_all_nodes_and_stay_there(setting, driver, three):
     unused = {each.address for each in three}
     for _ in range(CLIENTS_MAX):

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 import garbagetruck
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.integration.cleanup.http_service import Service
 from tests.support.one_node import http_handler
 from tests.support.waiting import eventually
@@ -29,11 +29,10 @@ def warnings_of(status):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-async def test_handler_can_be_added_but_not_redirected(tmp_path, nodes):
+async def test_handler_can_be_added_but_not_redirected(tmp_path):
     (file := tmp_path / "handlers.toml").write_text("")
     async with Service().served() as right, Service().served() as wrong:
-        with LocalCluster(tmp_path / "cluster", nodes=nodes, environ=STEADY, handlers=file) as cluster:
+        with LocalCluster(tmp_path / "cluster", nodes=1, handlers=file) as cluster:
             async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
                 await saved(cluster, file, http_handler(right.url), "handlers_taken")
                 lease = await truck.acquire("row", holder="app", ttl=300.0, cleanup="index:path=rows/7")
@@ -61,7 +60,7 @@ async def test_handler_change_spares_running_attempt(tmp_path):
         service.answer, table = slowly, http_handler(service.url) + 'attempt_timeout = "2m"\n'
         (file := tmp_path / "handlers.toml").write_text(table + "slots = 1\n")
         (tmp_path / "token").write_text("Bearer two")
-        with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=file) as cluster:
+        with LocalCluster(tmp_path / "cluster", nodes=1, handlers=file) as cluster:
             async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
                 for name in "ab":
                     await truck.release(await truck.acquire(name, holder="app", ttl=9.0, cleanup=f"index:path={name}"))
@@ -82,7 +81,7 @@ async def test_handler_change_spares_running_attempt(tmp_path):
 
 @pytest.mark.long
 async def test_status_shows_nodes_with_different_handlers(tmp_path):
-    with LocalCluster(tmp_path / "cluster", environ=STEADY) as cluster:
+    with LocalCluster(tmp_path / "cluster") as cluster:
         for node_id, differs in (("n1", True), ("n2", True), ("n3", False)):
             config = cluster.nodes[node_id].config
             config.write_text(f'{config.read_text()}\n[handlers.carts]\nkind = "worker"\n')

@@ -80,12 +80,11 @@ DOOMED_NODE = textwrap.dedent(
     sys.exit(main())
     """
 )
-LONG_CASES = (
+CASES = (
     ("file", "after the claim"),
-    ("file", "after the handler"),
+    ("file", "in the handler"),
     ("file", "after the record"),
     ("orders", "in the handler"),
-    ("orders", "after the handler"),
     ("blobs", "in the handler"),
 )
 FILE_HANDLER = '[handlers.file]\nattempt_timeout = "1s"\n'
@@ -205,10 +204,7 @@ async def talking_to(rig: Rig) -> AsyncIterator[garbagetruck.Truck]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("handler", "point"),
-    [("file", "in the handler"), *(pytest.param(*each, marks=pytest.mark.long) for each in LONG_CASES)],
-)
+@pytest.mark.parametrize(("handler", "point"), CASES)
 async def test_i4_cleanup_finishes_after_node_kill(rig: Rig, handler: str, point: str) -> None:
     parameter = PARAMETERS[handler]
     with process(rig, ["-c", DOOMED_NODE, point, "--bootstrap"]) as doomed:

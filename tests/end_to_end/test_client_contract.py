@@ -1,4 +1,4 @@
-"""What every client promises. Each test runs with the Python and the Node.js client; the cluster enforces access."""
+"""What every client promises. The tests run with the Python and the Node.js client; the cluster enforces access."""
 
 import asyncio
 import json
@@ -66,6 +66,8 @@ handlers = {json.dumps(list(HANDLERS))}
 """
 PATIENT = {"timeoutMs": 30_000}
 HOUR_MS = 3_600_000
+ONLY_NODE = pytest.mark.parametrize("driver", ["node"], indirect=True)
+"""For a rule that takes time, and that tests/unit/client checks for Python."""
 
 
 @pytest.fixture(scope="module")
@@ -320,16 +322,6 @@ async def test_i12_refused_heartbeat_retries_until_ttl(driver, closed, tmp_path)
     await until_heartbeat(driver)
     file.write_text(new_token())
     assert "before a renewal was acknowledged" in await driver("loss", "session")
-
-
-@pytest.mark.long
-async def test_i1_a_session_outlives_the_leader(driver, shared):
-    await driver("connect", shared.endpoints, **PATIENT)
-    await driver("open", 15_000)
-    await driver("acquire", "outlives-the-leader")
-    shared.signal(await shared.leader(), signal.SIGKILL)
-    await until_heartbeat(driver)
-    await driver("release", "outlives-the-leader")
 
 
 # -- Keeps -------------------------------------------------------------------------------------------------------------
@@ -780,6 +772,7 @@ async def test_a_watch_yields_the_events_that_match(client, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_watch_sees_each_event_once_despite_kills(driver, shared):
     prefix = uuid.uuid4().hex
     async with garbagetruck.connect(shared.endpoints, timeout=30) as operator:
@@ -811,6 +804,7 @@ async def test_watch_sees_each_event_once_despite_kills(driver, shared):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_watch_from_old_index_raises_events_lost(client, closed):
     first = next_index(closed.operator)
     for _ in range(4):  # three events each, and the cluster remembers 10,000
@@ -824,7 +818,7 @@ async def test_watch_from_old_index_raises_events_lost(client, closed):
 
 @pytest.mark.long
 async def test_i9_a_watch_resumes_until_the_cluster_is_restored(driver, node):
-    before, after = ({"cluster_id": "c", "incarnation": number} for number in (1, 2))
+    before, after = ({"cluster_id": "c", "feature_level": 13, "incarnation": number} for number in (1, 2))
     broken = grpc.StatusCode.UNAVAILABLE
     streams = responses((before, [7]), then=broken), responses((before, [8]), (after, [9]))
     node.answer("Watch", *streams)
@@ -844,6 +838,7 @@ async def test_watch_leaves_leaderless_node(driver, node):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_watch_retries_silent_node_until_timeout(driver, node):
     async def silent(request, context):
         yield await hang(request, context)
@@ -1035,9 +1030,9 @@ async def test_i13_worker_cleans_only_its_own_host_root(janitor, closed, tmp_pat
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_worker_exits_if_host_id_stays_in_use(driver, node, tmp_path):
-    too_early = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
-    node.answer("Poll", too_early, refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
+    node.answer("Poll", refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
     began_s = time.monotonic()
     await driver("work", "scratch", root=tmp_path)
     with pytest.raises(Failed, match=r"^refused HOST_IN_USE"):
@@ -1099,6 +1094,7 @@ async def test_i13_tasks_without_slot_return_unstarted(driver, node):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_a_worker_outlasts_a_wrong_token(janitor, closed, tmp_path):
     handler, file = janitor.handler("plain"), tmp_path / "token"
     file.write_text(WORKER_TOKEN)
@@ -1124,7 +1120,9 @@ def three_nodes(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize(
+    ("driver", "fault"), [("python", signal.SIGKILL), ("node", signal.SIGSTOP)], indirect=["driver"]
+)
 async def test_i4_worker_survives_outage_and_failover(three_nodes, driver, fault):
     operator = three_nodes.operator
     begun = orphans(operator, "carts", "hangs")

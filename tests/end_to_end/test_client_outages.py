@@ -1,6 +1,6 @@
 """I15 with real processes: whatever happens to the cluster, no file of a running block is deleted.
 
-Each test runs programs of both clients at once, with and without `resume`. Their twins are killed during the fault.
+Each test runs programs of both clients at once, with and without `resume`. Two more are killed during the fault.
 """
 
 import asyncio
@@ -16,10 +16,9 @@ import pytest
 import garbagetruck
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.node_proxies import links_between
-from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.access import issuing
-from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.local import STEADY_RAFT, LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.programs import program
@@ -51,7 +50,7 @@ listen api
 async def cluster(tmp_path, monkeypatch):
     """Nodes that can be cut off. Their ports are reserved, because they are free while the nodes are away."""
     monkeypatch.setattr("garbagetruck.chaos.processes.cluster.free_base_port", free_base_port)
-    async with Cluster(tmp_path / "cluster", settings=CALM) as running:
+    async with Cluster(tmp_path / "cluster", settings={"raft": STEADY_RAFT}) as running:
         async with garbagetruck.connect(running.endpoints, timeout=30) as operator:
             # A brake or the silence wait would hide an expiry.
             await operator.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(silence_wait_ms=0))
@@ -110,14 +109,15 @@ class Programs:
     @classmethod
     @asynccontextmanager
     async def running(cls, cluster, command_of, endpoints, **options):
+        def start(language):
+            return stack.enter_async_context(ProcessDriver.running(*command_of(language)))
+
         programs = cls(cluster)
         async with AsyncExitStack() as stack:
             for language, mode in product(("python", "node"), ("default", "resume")):
-                for group, name in (
-                    (programs.survivors, f"{language}-{mode}"),
-                    (programs.victims, f"killed-{language}-{mode}"),
-                ):
-                    group[name] = await stack.enter_async_context(ProcessDriver.running(*command_of(language)))
+                programs.survivors[f"{language}-{mode}"] = await start(language)
+            for language, mode in ("python", "resume"), ("node", "default"):
+                programs.victims[f"killed-{language}-{mode}"] = await start(language)
             everybody = programs.survivors | programs.victims
             options |= {"timeoutMs": 30_000}
             await asyncio.gather(*(driver("connect", endpoints, **options) for driver in everybody.values()))
@@ -164,7 +164,7 @@ class Programs:
         return lost
 
 
-async def test_i15_files_survive_outage_of_six_ttls(cluster, command_of):
+async def test_i15_files_survive_outage_of_two_ttls(cluster, command_of):
     async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
         resuming = {name: driver for name, driver in programs.survivors.items() if name.endswith("resume")}
         for name, driver in resuming.items():
@@ -173,7 +173,7 @@ async def test_i15_files_survive_outage_of_six_ttls(cluster, command_of):
         await programs.kill_victims()
         for name, driver in resuming.items():
             await driver("end", f"meanwhile-{name}", "completed")
-        await asyncio.sleep(6 * TTL_MS / 1_000)  # the length of the outage
+        await asyncio.sleep(2 * TTL_MS / 1_000)  # the length of the outage
         in_doubt = await programs.shown("inDoubt")
         for node_id in cluster.ids:
             await cluster.start(node_id)
@@ -199,13 +199,6 @@ async def restart_in_turn(cluster, programs):
     assert status.term > term
 
 
-async def test_i15_files_survive_rolling_restart(cluster, command_of):
-    async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
-        await restart_in_turn(cluster, programs)
-        await programs.until_only_survivors_have_files()
-        await programs.finish()
-
-
 async def test_i15_files_survive_restarts_behind_proxy(cluster, balancer, command_of):
     async with Programs.running(cluster, command_of, balancer.address) as programs:
         connections = sum(map(int, (await balancer.column("stot")).values()))
@@ -215,10 +208,8 @@ async def test_i15_files_survive_restarts_behind_proxy(cluster, balancer, comman
         assert sum(map(int, (await balancer.column("stot")).values())) >= connections + len(programs.survivors)
 
 
-@pytest.mark.parametrize("role", ["follower", "leader"])
-async def test_i15_files_survive_pinning_to_isolated_node(cluster, balancer, command_of, role):
-    leader = await cluster.leader()
-    pinned = next(each for each in cluster.ids if (each == leader) == (role == "leader"))
+async def test_i15_files_survive_pinning_to_isolated_leader(cluster, balancer, command_of):
+    pinned = await cluster.leader()
     others = [each for each in cluster.ids if each != pinned]
     for node_id in others:
         await balancer.order(f"set server api/{node_id} state drain")

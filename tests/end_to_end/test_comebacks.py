@@ -75,7 +75,7 @@ class Cluster:
         queue.open(1)
         if self.refusals and isinstance(operations[0], AcquireLease):
             self.refusals -= 1
-            raise StorageLow("an older leader refuses")
+            raise StorageLow("the leader refuses")
         outcomes = await queue.submit(operations, timeout_s=timeout_s)
         if type(operations[0]) in self.lose_answers:
             self.lose_answers.remove(type(operations[0]))
@@ -331,14 +331,16 @@ async def begin(holder, cluster):
 
 
 def for_each_holder(name, situations):
-    """The other holders cost a process each, so in `make test` Node.js meets only the first of each table,
-    and `lease exec`, which has Python's client, only the very first.
+    """The other holders cost a process each, so in `make test` Node.js meets only the first of each table.
+
+    `lease exec` has Python's client. It meets the first and the last two, and in `make test` only the very first.
     """
+    met = {"python": situations, "node": situations, "exec": dict.fromkeys([situations[0], *situations[-2:]])}
     quick = {"python": situations, "node": situations[:1], "exec": OBSTACLES[:1] * (situations is OBSTACLES)}
     rows = [
         pytest.param(holder, each, marks=[pytest.mark.long] * (each not in quick[holder]))
         for holder in HOLDERS
-        for each in situations
+        for each in met[holder]
     ]
     return pytest.mark.parametrize(("holder", name), rows, indirect=["holder"])
 

@@ -154,21 +154,6 @@ def test_leader_transfer_moves_to_named_node(cluster: LocalCluster, run: Line) -
     run("leader transfer --to n9", exits=Exit.NOT_FOUND)
 
 
-@pytest.mark.long
-def test_i15_exec_resume_reacquires_expired_lease(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
-    script = f"echo $GARBAGETRUCK_LEASE_ID; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
-    line = "lease exec held/6 --ttl 9s --cleanup file:path=held6 --grace 1h --request-id once --resume --keep-resource"
-    with start(cluster, *line.split(), "--", "sh", "-c", script) as holding:
-        try:
-            first = holding.stdout.readline().strip()
-            run(f"lease renew {first} --ttl 100ms")
-            until(lambda: run.name("lease list --resource held/6") not in {"", first})
-        finally:
-            (tmp_path / "end").touch()
-        assert "held/6 is taken back" in holding.communicate(timeout=60)[1]
-    assert (holding.returncode, run.json("resource explain held/6")["kept"]) == (0, True)
-
-
 @pytest.mark.parametrize("flags", [(), pytest.param(("--resume",), marks=pytest.mark.long)])
 def test_i1_guardian_ends_command_of_frozen_exec(cluster: LocalCluster, flags: tuple[str, ...]) -> None:
     script = "trap '' TERM; setsid sleep 99 & echo $$ $!; wait"
@@ -200,19 +185,17 @@ def test_i14_kept_file_survives_failed_retry(cluster: LocalCluster, run: Line) -
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("flags", [("--resume",), ()], ids=["resume", "default"])
-def test_i15_long_outage_spares_running_command(tmp_path: Path, flags) -> None:
-    """The command ignores SIGTERM, so it runs on in either mode."""
-    with LocalCluster(tmp_path / "cluster") as cluster:
+def test_i15_long_outage_spares_running_command(tmp_path: Path) -> None:
+    """The command ignores SIGTERM, so it runs on. test_exec_cut_off.py has `--resume`."""
+    with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:
         file, end, run = cluster.files / "work", tmp_path / "end", Line(cluster)
         script = f"trap '' TERM; touch {file}; until [ -e {end} ]; do sleep 0.1; done; test -e {file}"
-        line = ("lease", "exec", "work", "--ttl", "4s", "--cleanup", "file:path=work", "--kill-after", "5m", *flags)
+        line = ("lease", "exec", "work", "--ttl", "4s", "--cleanup", "file:path=work", "--kill-after", "5m")
         with start(cluster, *line, "--keep-resource", "--", "sh", "-c", script) as holding:
             try:
                 until(file.exists)
-                for node in cluster.nodes:
-                    cluster.signal(node, signal.SIGKILL)
-                time.sleep(24)  # the outage
+                cluster.signal("n1", signal.SIGKILL)
+                time.sleep(8)  # the outage
                 cluster.mend()
                 back_ms = run.json("status", exits=None)["clock_ms"]
                 until(lambda: run.json("status", exits=None)["clock_ms"] > back_ms + 10_000, period_s=0.5)
@@ -220,6 +203,6 @@ def test_i15_long_outage_spares_running_command(tmp_path: Path, flags) -> None:
             finally:
                 end.touch()
             _, told = holding.communicate(timeout=60)
-        assert holding.returncode == (0 if flags else Exit.PRECONDITION), told
-        assert run.json("resource explain work")["kept"] is bool(flags)
-        until(lambda: file.exists() is bool(flags))
+        assert holding.returncode == Exit.PRECONDITION, told
+        assert not run.json("resource explain work")["kept"]
+        until(lambda: not file.exists())

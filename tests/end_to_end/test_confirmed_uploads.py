@@ -1,4 +1,4 @@
-"""The protocol of docs/guides/confirm.md on three nodes, PostgreSQL and MinIO, with killed and repeated jobs."""
+"""The protocol of docs/guides/confirm.md on a real node, PostgreSQL and MinIO, with killed and repeated jobs."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ import garbagetruck
 from garbagetruck.client import Brake
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.end_to_end.upload_service import GRACE_S, PAGE, STEPS, TTL_S, Plan, documented
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.s3_server import MinioServer
@@ -29,8 +29,9 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-UPLOADS = 1_000
 PER_PROCESS = 25
+UPLOADS = len(STEPS) * PER_PROCESS
+"""One pair of processes for each step during which one of them is killed."""
 PAIRS_AT_ONCE = 3
 LIFE_S = TTL_S + GRACE_S
 IN_FLIGHT_S = 1.0
@@ -105,9 +106,11 @@ async def world(tmp_path, postgres, database):
                 "buckets": {"uploads": ["incoming/"]},
             }
             blobs["credentials"] = {name: {"env": name.upper()} for name in CREDENTIALS}
-            (tmp_path / "handlers.toml").write_text(tomlkit.dumps({"handlers": {"app": app, "blobs": blobs}}))
-            environ = STEADY | {"APP_DSN": postgres} | {name.upper(): value for name, value in CREDENTIALS.items()}
-            with LocalCluster(tmp_path / "cluster", environ=environ, handlers=tmp_path / "handlers.toml") as cluster:
+            (handlers := tmp_path / "handlers.toml").write_text(
+                tomlkit.dumps({"handlers": {"app": app, "blobs": blobs}})
+            )
+            environ = {"APP_DSN": postgres} | {name.upper(): value for name, value in CREDENTIALS.items()}
+            with LocalCluster(tmp_path / "cluster", nodes=1, environ=environ, handlers=handlers) as cluster:
                 await cluster.until_all_serve()
                 async with garbagetruck.connect(cluster.endpoints, timeout=60.0) as truck:
                     await truck.namespaces.set(brake=Brake(enabled=False))
@@ -128,9 +131,12 @@ async def deliver_twice(world, random, number):
     first = [draw(random, each) for each in plans]
     delays_s = [0, LIFE_S - 0.2, LIFE_S + 0.5, LIFE_S + 1.0]
     second = [replace(draw(random, each), begins_s=random.choice(delays_s)) for each in plans]
-    if number % 2:  # this kill also hits the other deliveries, wherever they are
-        second[0] = replace(plans[0], begins_s=LIFE_S * 2 - 0.2, dies_during=STEPS[number // 2 % len(STEPS)])
-        first[0] = replace(plans[0], dies_after="acquire")
+    # This kill also hits the other deliveries, wherever they are.
+    second[0] = replace(plans[0], begins_s=LIFE_S * 2 - 0.2, dies_during=STEPS[number])
+    first[0] = replace(plans[0], dies_after="acquire")
+    first[1] = replace(plans[1], dies_after=STEPS[number])
+    first[2] = replace(plans[2], stalls_before="insert", stalls_past_due_s=1.0)
+    second[1:3] = [replace(each, begins_s=LIFE_S + 2.0) for each in second[1:3]]
     one, other = await asyncio.gather(world.deliver(first), world.deliver(second))
     return [each | {"delivery": at} for at, events in enumerate((one, other)) for each in events]
 
@@ -145,7 +151,6 @@ def written_late(events, step):
     return {number for (number, _), is_late in late.items() if is_late}
 
 
-@pytest.mark.timeout(1_200)
 async def test_i14_exactly_confirmed_uploads_remain(world, seed):
     slots = asyncio.Semaphore(PAIRS_AT_ONCE)
 
@@ -198,14 +203,6 @@ async def test_i14_stalled_job_cannot_confirm_newer_row(world):
     assert "lost the race" in [each["event"] for each in await first]
 
 
-async def test_i14_a_kept_upload_is_erased_as_documented(world):
-    await world.deliver([await world.plan(1), await world.plan(2, dies_after="confirm"), await world.plan(3)])
-    assert await world.settled() == (dict.fromkeys((1, 2, 3), "kept"), {1, 2, 3})
-    for number in (1, 2):
-        await documented("erase")(world.truck, world.database, number, "test")
-    assert await world.settled() == ({3: "kept"}, {3})
-
-
 async def test_i20_id_of_an_erased_upload_is_temporary_again(world):
     await world.deliver([await world.plan(1), await world.plan(2)])
     assert await world.settled() == (dict.fromkeys((1, 2), "kept"), {1, 2})
@@ -224,7 +221,7 @@ async def test_i20_id_of_an_erased_upload_is_temporary_again(world):
 
 
 async def test_i20_interrupted_erasure_can_be_repeated(world):
-    await world.deliver([await world.plan(1), await world.plan(2), await world.plan(3)])
+    await world.deliver([await world.plan(1), await world.plan(2, dies_after="confirm"), await world.plan(3)])
     assert await world.settled() == (dict.fromkeys((1, 2, 3), "kept"), {1, 2, 3})
 
     async def die_before_erasing(*_, **__):

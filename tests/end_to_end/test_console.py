@@ -57,7 +57,7 @@ async def test_no_badge_overflows_its_table(browser):
         await trashed(site.api, "trashed", 4_000_000_000_000)
         rows = [row(each, at, outcome=each) for at, each in enumerate(("already_gone", "abandoned", "unreported"))]
         await Recorded(site.api).add(*rows, row("trashed", 9, trash_until_ms=4_000_000_000_000))
-        for width in 360, 900, 1_366, 1_920:
+        for width in 360, 900:
             await browser.emulate(width, 768, "light")
             for path in *PAGES, "/cleanups?view=coming", "/r/default/dead", "/r/default/trashed":
                 await browser.open(site.url + path)

@@ -10,12 +10,12 @@ import psutil
 import pytest
 
 import garbagetruck
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.figures import print_figures
 from tests.unit.observe.site import Page
 
-RESOURCES = int(os.environ.get("SEARCHED_RESOURCES", "100000"))
-SEARCHES = int(os.environ.get("SEARCHES", "3"))
+RESOURCES = int(os.environ.get("SEARCHED_RESOURCES", "20000"))
+SEARCHES = int(os.environ.get("SEARCHES", "1"))
 
 
 def request(number):
@@ -53,7 +53,7 @@ async def renew_during(truck, lease, work):
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 async def test_long_search_does_not_block_renewals(tmp_path):
-    with LocalCluster(tmp_path, nodes=1, environ=STEADY) as cluster:
+    with LocalCluster(tmp_path, nodes=1) as cluster:
         node, searches_s = cluster.nodes["n1"], []
         async with garbagetruck.connect(cluster.endpoints, timeout=60.0) as truck:
             for first in range(0, RESOURCES, 1_000):

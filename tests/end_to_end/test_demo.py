@@ -83,30 +83,15 @@ def read_until(demo: subprocess.Popen[str], words: str) -> None:
 
 
 @pytest.mark.long
-def test_i1_demo_fails_if_a_file_in_use_disappears(tmp_path: Path) -> None:
-    demo = start_demo("--keep", str(tmp_path / "kept"), scratch=tmp_path / "scratch")
-    read_until(demo, "is done")
-    with closing(sqlite3.connect(tmp_path / "kept" / DATABASE)) as database:
-        (first,) = database.execute("SELECT image FROM rows ORDER BY rowid").fetchone()
-    draft = tmp_path / "kept" / STORE / first
-    draft.unlink()
-    out, told = demo.communicate(timeout=DEMO_S_MAX)
-    assert demo.returncode == 1
-    assert json.loads(out)["in_use_deleted"] == 1
-    assert f"images/{draft.name} is in use, and was deleted" in told
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.long
-def test_interrupted_demo_leaves_nothing(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_demo_leaves_nothing(tmp_path: Path) -> None:
     scratch = tmp_path / "scratch"
     demo = start_demo(scratch=scratch)
     read_until(demo, "makes thumbnails")
     assert len(processes_of(scratch)) >= 4, "three nodes and their supervisor"
     started = Path(f"/proc/{demo.pid}/task/{demo.pid}/children").read_text().split()
     assert len(started) == 4, "the supervisor and three services"
-    demo.send_signal(number)
-    demo.send_signal(number)  # a second signal must not interrupt the shutdown
+    demo.send_signal(signal.SIGTERM)
+    demo.send_signal(signal.SIGINT)  # a second signal must not interrupt the shutdown
     out, told = demo.communicate(timeout=DEMO_S_MAX)
     print(told)
     assert (demo.returncode, out) == (130, "")

@@ -3,11 +3,13 @@ go on (I2, I9).
 """
 
 import json
+import os
 import subprocess
 import sys
 
 import pytest
 
+from tests.cluster_fixtures.local import STEADY
 from tests.cluster_fixtures.ports import free_base_port
 
 
@@ -15,7 +17,7 @@ from tests.cluster_fixtures.ports import free_base_port
 def test_i2_i9_restore_after_total_disk_loss() -> None:
     command = [sys.executable, "-m", "examples.disaster", "--seconds", "4", "--rate", "100"]
     command += ["--base-port", str(free_base_port(3))]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(command, env=os.environ | STEADY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout.splitlines()[-1])
     assert set(told) == {

@@ -1,4 +1,4 @@
-"""SIGTERM under load: a node leaves a working cluster, and its clients notice no more than that they ask another one.
+"""SIGTERM under load: the leader leaves a working cluster, and its clients notice no more than that they ask another.
 
 The clients here are plain gRPC, so that every single error is seen; each repeats under its request id what may be
 repeated.
@@ -159,25 +159,23 @@ async def loaded(cluster: LocalCluster) -> AsyncIterator[tuple[Clients, Load]]:
         await clients.close()
 
 
-async def started_by_this_test(cluster: LocalCluster, *, leads: bool) -> Node:
-    """A node that was stopped and served again, so that its exit code will be seen; and that leads, or does not."""
+async def started_by_this_test(cluster: LocalCluster) -> Node:
+    """A node that was stopped and served again, so that its exit code will be seen, and that leads."""
     node = cluster.nodes["n2"]
     await cluster.drain(node.id)
     cluster.serve(node.id)
     await cluster.until_all_serve()
-    to = node.id if leads else "n1"
     async with garbagetruck.connect(cluster.endpoints, timeout=PATIENCE_S) as truck, asyncio.timeout(PATIENCE_S):
-        while await cluster.leader() != to:
+        while await cluster.leader() != node.id:
             # It comes to nothing when leadership moves by itself meanwhile.
             with suppress(GarbageTruckError):
-                await truck.transfer_leadership(to)
+                await truck.transfer_leadership(node.id)
     return node
 
 
-@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 @pytest.mark.long
-async def test_i1_i2_i4_drain_under_load_loses_nothing(cluster: LocalCluster, leads: bool) -> None:
-    leaving = await started_by_this_test(cluster, leads=leads)
+async def test_i1_i2_i4_drain_under_load_loses_nothing(cluster: LocalCluster) -> None:
+    leaving = await started_by_this_test(cluster)
     async with garbagetruck.connect(cluster.endpoints, timeout=PATIENCE_S) as truck:
         await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
     process = leaving.process
@@ -197,7 +195,7 @@ async def test_i1_i2_i4_drain_under_load_loses_nothing(cluster: LocalCluster, le
 
     events = [line["event"] for line in cluster.log_of(leaving.id)[logged:]]
     assert events[-1] == "stopped"
-    assert ("leadership_handed_over" in events) is leads
+    assert "leadership_handed_over" in events
     assert not {"leadership_not_handed_over", "cleanups_cut_off", "node_died"} & set(events)
 
     async with garbagetruck.connect(cluster.endpoints, timeout=PATIENCE_S) as truck:

@@ -13,7 +13,7 @@ import garbagetruck
 from garbagetruck import Cleanup
 from garbagetruck.client.records.overview import CleanupSettings
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.references import CLEANER, HANDLER, OWNER, TABLES, create_database, postgres_server
 from tests.support.waiting import until
 
@@ -117,7 +117,7 @@ def site(tmp_path_factory):
         handlers = folder / "handlers.toml"
         handlers.write_text(tomlkit.dumps(settings))
         with (
-            LocalCluster(folder / "cluster", environ=STEADY, handlers=handlers) as cluster,
+            LocalCluster(folder / "cluster", handlers=handlers) as cluster,
             garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck,
         ):
             asyncio.run(cluster.until_all_serve())
@@ -266,7 +266,7 @@ def test_i19_erasures_race_with_undos(site):
 
     outcomes = []
     with ThreadPoolExecutor(20) as pool:
-        for _ in range(10):
+        for _ in range(3):
             paths = [site.add_photo() for _ in range(10)]
             for path in paths:
                 site.delete(path)

@@ -1,10 +1,8 @@
-"""What running programs meet while their thing is being erased, with a real node and the clients of 0.7 too (I20)."""
+"""What running programs meet while their thing is being erased, with a real node (I20)."""
 
 import os
-import shutil
 import signal
 import subprocess
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,15 +15,12 @@ from garbagetruck.client.temporary.places import split_into_root_and_path
 from garbagetruck.v1 import erasure_pb2, erasure_pb2_grpc, temporary_pb2, temporary_pb2_grpc
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import is_stopped, processes_of
-from tests.cluster_fixtures.releases import ROOT, code_of
-from tests.end_to_end.apps import HERE, App, Program, refuses
+from tests.end_to_end.apps import refuses
 from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.integration.temporary.support import contents, goes, holders, standing
-from tests.programs import node_modules, program
 from tests.support.waiting import eventually, until
 from tests.unit.api.callers import token
 
-RELEASE = "bae022cc"
 LONG = pytest.mark.long
 GONE = "^GONE .*is being erased"
 BEING_CLEANED = "RESOURCE_BEING_CLEANED:? .*is being erased"
@@ -66,43 +61,6 @@ class Eraser:
 def eraser(node, admin):
     with grpc.insecure_channel(str(node.api)) as channel:
         yield Eraser(channel, admin)
-
-
-class Client:
-    """The programs of one language and version."""
-
-    def __init__(self, name, folder):
-        self.is_python, self.is_released = name.endswith("python"), name.startswith("released")
-        code = code_of(RELEASE, folder) if self.is_released else ROOT
-        if self.is_python:
-            python = ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={code}", sys.executable]
-            self.app, self.driver = [*python, HERE / "app.py"], [*python, HERE.with_name("client_drivers.py")]
-            return
-        package = shutil.copytree(code / "client/node", folder / "node_modules/garbagetruck-cluster")
-        if not (package / "node_modules").exists():
-            (package / "node_modules").symlink_to(node_modules("node"))
-        self.app = [program("node"), shutil.copy(HERE / "app.mjs", folder)]
-        self.driver = [program("node"), shutil.copy(HERE.with_name("client_driver.js"), folder)]
-
-
-@pytest.fixture(
-    scope="module",
-    params=["python", "node", pytest.param("released python", marks=LONG), pytest.param("released node", marks=LONG)],
-)
-def client(request, tmp_path_factory):
-    return Client(request.param, tmp_path_factory.mktemp("client"))
-
-
-@pytest.fixture(scope="module")
-def _running_app(client):
-    """It outlives the tests, so its exit cannot be what ends a lease."""
-    with Program(client.app) as process:
-        yield App(process, is_python=client.is_python)
-
-
-@pytest.fixture
-def app(_running_app, variables):
-    return _running_app
 
 
 def kept(admin, path):
@@ -193,9 +151,7 @@ def test_i20_nothing_enters_a_folder_that_is_being_erased(app, eraser, admin, fo
     eraser.finishes(erasure)
 
 
-def test_i20_keep_as_copies_nothing_that_is_being_erased(client, app, eraser, admin, folder):
-    if client.is_released:
-        pytest.skip("when 0.7 copies, it does not ask the cluster about the source")
+def test_i20_keep_as_copies_nothing_that_is_being_erased(app, eraser, admin, folder):
     (permanent := folder / "permanent").touch()
     with (
         app.temp_file(folder) as file,
@@ -235,14 +191,12 @@ def test_i1_block_comes_back_after_an_outage(app, eraser, admin, folder):
 
 
 @LONG
-def test_keep_that_outlasts_its_block_ends_the_lease_when_refused(client, app, eraser, node, folder):
-    if client.is_released and client.is_python:
-        pytest.skip("0.7 holds that lease until the program ends")
+def test_keep_that_outlasts_its_block_ends_the_lease_when_refused(app, eraser, node, folder):
     (server,) = processes_of(node.config)
     file = app.temp_file(folder)
     erasure = eraser.mark(file)
     with stopped(server.pid):
-        refuses("not confirmed yet", file.keep, **({"timeout": 0.2} if client.is_python else {"timeoutMs": 200}))
+        refuses("not confirmed yet", file.keep, **({"timeout": 0.2} if app.is_python else {"timeoutMs": 200}))
         file.leave()
     eraser.finishes(erasure)
 
@@ -260,9 +214,9 @@ def test_i6_repeated_hand_over_gets_its_ticket_from_before_the_mark(eraser, node
 # -- Leases ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-async def driver(client, node, variables):
-    async with ProcessDriver.running(*client.driver) as running:
+@pytest.fixture(params=["python", "node"])
+async def driver(request, command_of, node, variables):
+    async with ProcessDriver.running(*command_of(request.param)) as running:
         await running("connect", str(node.api))
         await running("open", 10_000, resume=True)
         yield running
@@ -300,15 +254,13 @@ async def test_i20_leases_are_refused_and_their_end_is_told(driver, eraser, admi
     await driver("explain", name)
 
 
-async def test_block_that_cannot_keep_its_resource_releases_it(client, driver, eraser, admin, folder):
+async def test_block_that_cannot_keep_its_resource_releases_it(driver, eraser, admin, folder):
     name, first = leased_file(admin, folder, 60)
     await driver.enter(name, keepResource=True)
     admin.release(first)
     erasure = eraser.mark(name)
     with pytest.raises(Failed, match=CONFLICT):
         await driver.leave(name)
-    if client.is_released:  # As after any failed keep, 0.7 holds the lease until the program releases it.
-        await driver("release", name)
     eraser.finishes(erasure)
 
 

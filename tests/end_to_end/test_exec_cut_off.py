@@ -13,7 +13,7 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, environment
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.waiting import eventually, until
 
 long = pytest.mark.long
@@ -71,7 +71,7 @@ async def finish(process):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("cut") / "c", nodes=1, environ=STEADY) as local:
+    with LocalCluster(tmp_path_factory.mktemp("cut") / "c", nodes=1) as local:
         with garbagetruck.connect_sync(local.endpoints, timeout=30) as operator:
             until(lambda: operator.status().feature_level == LEVEL_NEWEST)
             operator.namespaces.set("default", cleanup=CleanupSettings(grace_ms_min=0), brake=Brake(enabled=False))

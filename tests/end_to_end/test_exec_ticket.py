@@ -72,6 +72,13 @@ class Upload:
     def run(self, *flags, **options):
         return self.ended(self.spawn(*flags, **options))
 
+    def refusal(self, *flags, typed=None, exits=Exit.REFUSED):
+        """Run it in this process, and return the error."""
+        started = self.home / "started"
+        out, err = self.cli("lease exec", typed or self.ticket, *flags, "--", "touch", str(started), exits=exits)
+        assert (out, started.exists(), self.ticket[12:40] in err) == ("", False, False)
+        return err
+
     def end_ticket(self):
         with self.truck.take_over(self.ticket, grace=0):
             pass
@@ -111,9 +118,8 @@ def test_i1_file_stays_while_the_command_runs(upload):
 
 
 @long
-@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r\n", " {} "])
-def test_command_gets_the_path_and_the_ticket_stays_open(upload, form):
-    code, out, err = upload.run(script="env; exit 7", typed=form.format(upload.ticket))
+def test_command_gets_the_path_and_the_ticket_stays_open(upload):
+    code, out, err = upload.run(script="env; exit 7", typed=f" {upload.ticket}\r\n")
     assert (code, err) == (7, "")
     assert {f"GARBAGETRUCK_PATH={upload.path}", f"GARBAGETRUCK_RESOURCE={upload.path}"} <= {*out.splitlines()}
     assert [each.kind for each in upload.leases()] == ["ticket"]
@@ -132,17 +138,13 @@ def test_command_gets_the_path_and_the_ticket_stays_open(upload, form):
     ],
 )
 def test_damaged_ticket_starts_nothing(upload, damage, problem):
-    code, out, err = upload.run("--ttl", "30s", typed=damage(upload.ticket))
-    assert (code, out) == (Exit.REFUSED, "")
-    assert problem in err
+    assert problem in upload.refusal("--ttl", "30s", typed=damage(upload.ticket))
 
 
 @long
 def test_ticket_of_another_namespace_starts_nothing(upload):
     upload.cli("namespace set other")
-    code, out, err = upload.run("-n", "other")
-    assert (code, out) == (Exit.REFUSED, "")
-    assert "another namespace" in err
+    assert "another namespace" in upload.refusal("-n", "other")
 
 
 @long
@@ -169,9 +171,7 @@ def test_flags_apply_to_the_lease(upload):
 @long
 @pytest.mark.parametrize("flags", [["--request-id", "a"], ["--unkeep"], ["--unkeep-all"]])
 def test_flags_without_a_meaning_are_refused(upload, flags):
-    code, out, err = upload.run(*flags)
-    assert (code, out) == (Exit.USAGE, "")
-    assert flags[0] in err
+    assert flags[0] in upload.refusal(*flags, exits=Exit.USAGE)
 
 
 @long
@@ -244,9 +244,7 @@ def test_command_ends_during_an_outage(upload, cluster, keeps, code):
 @long
 def test_name_that_begins_like_a_ticket_stays_a_name(upload):
     assert upload.run("--ttl=1m", typed="gtt_orders", script="echo $GARBAGETRUCK_RESOURCE") == (0, "gtt_orders\n", "")
-    code, _, err = upload.run(typed="gtt_orders")
-    assert code == Exit.USAGE
-    assert "Missing option '--ttl'" in err
+    assert "Missing option '--ttl'" in upload.refusal(typed="gtt_orders", exits=Exit.USAGE)
 
 
 @long

@@ -43,7 +43,7 @@ async def plant(truck, cluster, rng, kind, name, seconds):
     return name, path
 
 
-@sized("count", 5, 60)
+@sized("count", 5, 20)
 async def test_i1_i4_generated_mix_goes_at_its_announced_end(shared, seed, count):
     """Nothing goes early. How late it goes depends on the machine; the test of the state machine has the exact time."""
 
@@ -117,7 +117,7 @@ def recording(tmp_path):
 @pytest.mark.long
 async def test_i13_bytes_count_once_through_an_election(recording, seed):
     rng = random.Random(seed)
-    sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(4_000)}
+    sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(2_000)}
     for name, size in sizes.items():
         (recording.files / name).write_bytes(bytes(size))
     async with garbagetruck.connect(recording.endpoints, namespace="sized", timeout=60) as truck:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import subprocess
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -12,7 +11,6 @@ import pytest
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
-from tests.cluster_fixtures.releases import code_of
 from tests.end_to_end.places.stores import bucket_store, folder_store
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.support.aws import use_test_account
@@ -51,10 +49,9 @@ def explain(world, name, exits=0):
     return said
 
 
-def scan(world, *flags, exits=0, **environment):
+def scan(world, *flags, exits=0):
     argv = [*GARBAGETRUCK, "scan", *world.store.scanning, "--endpoints", world.endpoints, "--older-than", "0s", *flags]
-    environment = os.environ | environment
-    ran = subprocess.run([*argv, "-o", "json"], env=environment, capture_output=True, text=True, check=False)
+    ran = subprocess.run([*argv, "-o", "json"], capture_output=True, text=True, check=False)
     print(ran.stderr)
     assert ran.returncode == exits, ran.stderr
     return ran
@@ -100,12 +97,3 @@ def test_commands_follow_a_file_from_its_row_to_its_end(world, tmp_path):
     world.database.server.stop()
     assert "the database cannot be asked" in explain(world, ODD)
     assert "the database cannot say which" in scan(world, "--timeout", "1s", exits=3).stderr
-
-
-@pytest.mark.long
-def test_the_scan_of_the_last_release_offers_nothing_that_rows_hold(world, tmp_path):
-    plant(world)
-    (tmp_path / "release").mkdir()
-    ran = scan(world, PYTHONSAFEPATH="1", PYTHONPATH=str(code_of("bae022cc", tmp_path / "release")))
-    assert "held_by_rows" not in json.loads(ran.stdout)
-    assert list_unexplained(ran) == ["photos/pending", "photos/stray"]

@@ -16,7 +16,7 @@ import pytest
 
 from garbagetruck.testing import Cluster
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.local import STOP_TIMEOUT_S, processes_of
+from tests.cluster_fixtures.local import STEADY, STOP_TIMEOUT_S, processes_of
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.ports import free_base_port
 from tests.programs import program
@@ -39,18 +39,11 @@ def database_url():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("database", "selected"),
-    [
-        ("postgresql", "abandoned or confirmation_during_outage"),
-        pytest.param("postgresql", "", marks=LONG),
-        pytest.param("sqlite", "", marks=LONG),
-    ],
-)
-def test_example_tests_pass(request, copy, database, selected):
+@pytest.mark.parametrize("database", ["postgresql", "sqlite"])
+def test_example_tests_pass(request, copy, database):
     url = request.getfixturevalue("database_url") if database == "postgresql" else ""
     variables = os.environ | {"TEST_DATABASE_URL": url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-k", selected]
+    command = [sys.executable, "-m", "pytest"]
     ran = subprocess.run(command, cwd=copy, env=variables, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert not {"skipped", "warning"} & set(ran.stdout.splitlines()[-1].replace("warnings", "warning").split())
@@ -64,7 +57,7 @@ def test_readme_steps_keep_only_confirmed_upload(copy, database_url):
     replace = {"psql ": f"{program('psql')} ", "curl ": f"{program('curl')} --noproxy '*' ", ":8000": f":{port}"}
     reader = Reader(copy, endpoints, replace, DATABASE_URL=database_url)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    shell = {"cwd": copy, "env": os.environ | reader.variables | {"PATH": path}}
+    shell = {"cwd": copy, "env": os.environ | reader.variables | {"PATH": path} | STEADY}
 
     reader.run(schema)
     with running("bash", "-c", f"{up} --base-port {base}", stdout=subprocess.PIPE, **shell) as cluster:

@@ -11,18 +11,19 @@ import garbagetruck
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster
-from tests.cluster_fixtures.releases import code_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
 EXIT_TIMEOUT_S = 60
+AS_FIRST = {"GARBAGETRUCK_CLUSTER_INCARNATION": "1"}
+"""Gives the folders of releases that founded every cluster as incarnation 1, whatever its file said."""
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    """Three nodes with a storage. Their configuration is written, but they have no data, and none runs."""
-    with LocalCluster(tmp_path / "cluster", storage=tmp_path / "copies") as cluster:
+def cluster(request, tmp_path):
+    """A node with a storage. Its configuration is written, but it has no data, and does not run."""
+    with LocalCluster(tmp_path / "cluster", nodes=getattr(request, "param", 1), storage=tmp_path / "copies") as cluster:
         cluster.kill_supervisor()
         reset(cluster)
         yield cluster
@@ -63,7 +64,6 @@ def found(cluster, **environ):
     bootstrap(cluster, **environ)
     with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
         truck.acquire("report", ttl="1h")
-        until(lambda: truck.status().feature_level >= 12)
     Line(cluster)("snapshot create")
     stop(cluster)
 
@@ -101,23 +101,17 @@ def restore(cluster, *more):
     return Line(cluster).json(f"snapshot restore {flags} --old-cluster-is-dead --yes", *more)["incarnation"]
 
 
-@pytest.fixture
-def as_0_7(tmp_path):
-    (tmp_path / "0.7").mkdir()
-    return {"PYTHONPATH": str(code_of("bae022cc", tmp_path / "0.7")), "PYTHONSAFEPATH": "1"}
-
-
 def test_i2_it_is_founded_with_the_configured_incarnation(cluster):
     configure(cluster, 2)
     found(cluster)
     assert_restarts(cluster, 2)
     configure(cluster, restore(cluster))
-    assert "has incarnation 2, below" in refusal_of(cluster, "n2")
+    assert "has incarnation 2, below" in refusal_of(cluster, "n1")
 
 
-def test_i2_cluster_that_0_7_has_founded_can_start(cluster, as_0_7):
+def test_i2_cluster_founded_below_its_configured_incarnation_can_start(cluster):
     configure(cluster, 2)
-    found(cluster, **as_0_7)
+    found(cluster, **AS_FIRST)
     assert "set it to 1 on every node" in check(cluster, "n1", exits=0)
     assert_restarts(cluster, 1, warns=True)
     assert "set it to 1 on every node" in cluster.nodes["n1"].log.read_text()
@@ -129,39 +123,27 @@ def test_i2_cluster_that_0_7_has_founded_can_start(cluster, as_0_7):
     assert_restarts(cluster, 1)
 
 
-@pytest.mark.parametrize("configured", [1, 2])
-def test_i9_folder_from_before_a_restore_is_refused(cluster, as_0_7, configured):
-    configure(cluster, configured)
-    found(cluster, **as_0_7)
-    assert restore(cluster) == configured + 1
-    configure(cluster, configured + 1)
-    stale = cluster.nodes["n3"].data_dir
-    shutil.copytree(stale.rename(stale.with_name("image")), stale, copy_function=shutil.copy)  # its files look new
-    for node_id in cluster.nodes:
-        assert "has incarnation 1, below" in refusal_of(cluster, node_id)
-
-
-def test_i9_restore_from_a_folder_leaves_no_trace_but_the_configuration(cluster):
-    """The storage and the roots still name the old folders' cluster, so they are no reason to accept those."""
-    found(cluster)
-    first = cluster.nodes["n1"]
-    source = first.data_dir.rename(first.data_dir.with_name("old"))
-    Line(cluster)(f"snapshot restore --from {source} --config {first.config} --yes")
+def test_i9_folder_from_before_a_restore_is_refused(cluster):
     configure(cluster, 2)
-    assert "has incarnation 1, below" in refusal_of(cluster, "n2")
+    found(cluster, **AS_FIRST)
+    assert restore(cluster) == 3
+    configure(cluster, 3)
+    stale = cluster.nodes["n1"].data_dir
+    shutil.copytree(stale.rename(stale.with_name("image")), stale, copy_function=shutil.copy)  # its files look new
+    assert "has incarnation 1, below" in refusal_of(cluster, "n1")
 
 
-def test_i9_unchanged_file_is_not_enough_to_accept_a_folder(cluster, as_0_7):
+def test_i9_unchanged_file_is_not_enough_to_accept_a_folder(cluster):
     name = ProgressFile("", "", "*").path.name
     for earlier in cluster.folder.rglob(name):
         earlier.unlink()
     configure(cluster, 2)
-    found(cluster, **as_0_7)
+    found(cluster, **AS_FIRST)
 
     def assert_refused(why):
-        assert "has incarnation 1, below" in refusal_of(cluster, "n2")
-        assert why in cluster.log_of("n2")[-2]["warning"]
-        assert why in check(cluster, "n2", exits=1)
+        assert "has incarnation 1, below" in refusal_of(cluster, "n1")
+        assert why in cluster.log_of("n1")[-2]["warning"]
+        assert why in check(cluster, "n1", exits=1)
 
     (file,) = cluster.folder.rglob(name)
     own = file.read_text()
@@ -175,18 +157,17 @@ def test_i9_unchanged_file_is_not_enough_to_accept_a_folder(cluster, as_0_7):
     away = copies.rename(copies.with_name("away"))
     assert_refused("the storage")
     away.rename(copies)
-    check(cluster, "n2", exits=0)
+    check(cluster, "n1", exits=0)
 
-    assert restore(cluster, "--incarnation", "2") == 2  # 0.7 chose this number by itself
+    assert restore(cluster, "--incarnation", "2") == 2  # the configured number, so that nobody changes the file
     assert_refused("the storage holds incarnation 2")
 
 
-@pytest.mark.parametrize("version", ["today", "0.7"])
-def test_i10_founding_leaves_the_backups_of_an_earlier_cluster_alone(cluster, as_0_7, version):
+def test_i10_founding_leaves_the_backups_of_an_earlier_cluster_alone(cluster):
     found(cluster)
     lose_disks(cluster)
     configure(cluster, 2)
-    bootstrap(cluster, **(as_0_7 if version == "0.7" else {}))
+    bootstrap(cluster)
     with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
         until(lambda: truck.status().cleanup.paused)
         stop(cluster)
@@ -199,9 +180,9 @@ def test_i10_founding_leaves_the_backups_of_an_earlier_cluster_alone(cluster, as
     assert '"incarnation": 2' not in json.dumps(listed)
 
 
+@pytest.mark.parametrize("cluster", [3], indirect=True)
 def test_node_that_joins_with_the_wrong_number_is_told_what_to_do(cluster):
-    found(cluster)
-    cluster.mend()
+    bootstrap(cluster)
     asyncio.run(cluster.drain("n3"))
     shutil.rmtree(cluster.nodes["n3"].data_dir)
     configure(cluster, 2)
@@ -210,11 +191,11 @@ def test_node_that_joins_with_the_wrong_number_is_told_what_to_do(cluster):
         until(lambda node_id=node_id: "correct cluster.incarnation" in cluster.nodes[node_id].log.read_text())
 
 
-def test_i2_cluster_that_0_7_has_founded_on_the_backups_of_a_restored_one_can_start(cluster, as_0_7):
+def test_i2_cluster_founded_as_the_first_on_the_backups_of_a_restored_one_can_start(cluster):
     configure(cluster, 2)
     found(cluster)
     lose_disks(cluster)
-    bootstrap(cluster, **as_0_7)
+    bootstrap(cluster, **AS_FIRST)
     with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
         until(lambda: truck.status().cleanup.paused)
         stop(cluster)

@@ -14,7 +14,6 @@ from garbagetruck.cluster.handlers.file.fence import BUCKETS, ENTRIES_PER_BUCKET
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
-from tests.cluster_fixtures.releases import code_of
 from tests.support.applications import running
 from tests.support.sizes import long_except
 from tests.support.waiting import until
@@ -68,16 +67,12 @@ def fill_the_fence(root):
             tokens.admit_token(f"file:/{number}", 2**41 + number)
 
 
-@pytest.mark.parametrize("earlier", long_except(["today", "5cb3d20d", "restored"], "today"))
-def test_i14_only_its_own_temporary_files_go_until_the_operator_decides(tmp_path, monkeypatch, earlier):
-    node = Lone(tmp_path / "node")
-    with monkeypatch.context() as patch:
-        if earlier == "5cb3d20d":
-            (tmp_path / earlier).mkdir()
-            patch.setenv("PYTHONPATH", str(code_of(earlier, tmp_path / earlier)))
-            patch.setenv("PYTHONSAFEPATH", "1")
-        keep_a_report_and_lose_the_disk(node)
-    assert ("founded_ms" in node.progress()) == (earlier != "5cb3d20d")
+@pytest.mark.parametrize("earlier", long_except(["today", "without its founding", "restored"], "today"))
+def test_i14_only_its_own_temporary_files_go_until_the_operator_decides(node, earlier):
+    if earlier == "without its founding":  # as early releases wrote it
+        progress = node.progress()
+        del progress["founded_ms"]
+        node.file.write_text(json.dumps(progress))
     if earlier == "restored":
         node.file.write_text(json.dumps(node.progress() | {"incarnation": 2, "founded_ms": 0}))
     fill_the_fence(node.root)
@@ -119,8 +114,7 @@ def test_i14_wait_outlasts_a_restart_and_follows_the_root(node, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("was_clock_set_back", [False, True])
-def test_i14_older_image_of_the_new_cluster_deletes_nothing(node, tmp_path, was_clock_set_back):
+def test_i14_older_image_of_the_new_cluster_deletes_nothing(node, tmp_path):
     with node.running("--bootstrap"), connect(node) as truck:
         cleans_a_temporary_file(node)
         with truck.temp_file(node.root) as file:
@@ -133,8 +127,7 @@ def test_i14_older_image_of_the_new_cluster_deletes_nothing(node, tmp_path, was_
     shutil.rmtree(node.plan.data_dir)
     (tmp_path / "image").rename(node.plan.data_dir)
     (tmp_path / "node/files" / node.file.name).unlink()
-    if was_clock_set_back:
-        node.file.write_text(json.dumps(node.progress() | {"written_ms": 1}))
+    node.file.write_text(json.dumps(node.progress() | {"written_ms": 1}))  # even if the clock was set back
 
     with node.running(), connect(node) as truck:
         with truck.take_over(ticket):
@@ -224,15 +217,12 @@ def test_i14_wait_outlasts_a_restore_onto_a_moved_root(node, tmp_path):
         assert f"remove {node.file}" in str(truck.status().warnings)
 
 
-@pytest.mark.parametrize("progress", long_except(["later", "later with an id", "earlier, at level 11"], "later"))
+@pytest.mark.parametrize("progress", long_except(["later", "later with an id"], "later"))
 def test_i14_founding_is_no_restore_of_the_cluster_that_wrote_the_root(node, tmp_path, progress):
     """The new cluster cannot prove that it came later, and no number or id of its own makes up for that."""
     config = tomlkit.parse(node.plan.config.read_text())
     config["cluster"]["incarnation"] = 1 if progress == "later with an id" else 2
-    if progress == "earlier, at level 11":
-        config["node"]["feature_level"] = 11
-    else:
-        node.file.write_text(json.dumps(node.progress() | {"written_ms": 2**50, "incarnation_id": "other"}))
+    node.file.write_text(json.dumps(node.progress() | {"written_ms": 2**50, "incarnation_id": "other"}))
     if progress == "later with an id":
         config["storage"] = {"kind": "directory", "folder": str(tmp_path / "copies")}
         away = node.file.rename(tmp_path / "away")

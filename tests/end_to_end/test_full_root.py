@@ -1,4 +1,4 @@
-"""A burst fills a root before its first cleanup. With a floor, real nodes and a real worker empty it by themselves."""
+"""A burst fills a root before its first cleanup. With a floor, a real node and a real worker empty it by themselves."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ import garbagetruck
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME
 from garbagetruck.cluster.handlers.file.removal import NOT_TRASHED
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.integration.cleanup.mounting import Mounts
 from tests.support.waiting import until
 
@@ -44,7 +44,7 @@ def test_i4_a_full_root_empties_and_says_what_it_could_not_keep(tmp_path, cleane
     with ExitStack() as stack:
         stack.callback(mounts.take_down)
         mounts.memory(root, "size=4m,nr_inodes=100")
-        local = LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers, storage=tmp_path / "storage")
+        local = LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers, storage=tmp_path / "storage")
         cluster = stack.enter_context(local)
         truck, line = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60)), Line(cluster)
         if cleaner == "worker":

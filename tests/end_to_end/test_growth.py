@@ -21,7 +21,8 @@ from tests.programs import program
 from tests.support.waiting import eventually
 
 TOKEN = new_token()
-TTL_S, GRACE_MS = 4, 500
+TTL_S, GRACE_MS = 15, 500
+"""The programs' leases outlast an election."""
 OFFSETS = {"api": 300, "http": 100, "raft": 200, "peer": 400}
 PYTHON = f"""
 import sys, garbagetruck
@@ -90,14 +91,12 @@ def running(command, folder):
             process.kill()
 
 
-def commands(language, cluster, request):
-    if language == "node":
-        return [([program("node"), "--input-type=module", "-e", NODE], request.getfixturevalue("node_project"))]
+def commands(cluster):
     (held := cluster.files / "held").touch()
     truck, ttl = f"{sys.prefix}/bin/garbagetruck", f"--ttl={TTL_S}s"
     run = [truck, "run", ttl, "--", "sh", "-c", 'echo "$TMPDIR"; cat']
     hold = [truck, "lease", "exec", "held", ttl, "--cleanup=file:path=held", "--", "sh", "-c", f"echo {held}; cat"]
-    return [(each, cluster.folder) for each in ([sys.executable, "-c", PYTHON], run, hold)]
+    return [sys.executable, "-c", PYTHON], [program("node"), "--input-type=module", "-e", NODE], run, hold
 
 
 def has_met(program, address):
@@ -118,13 +117,12 @@ async def grow(cluster, truck):
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-@pytest.mark.parametrize("language", ["python", "node"])
-async def test_i15_things_in_use_outlive_the_only_given_node(growing, language, fault, request):
+async def test_i15_things_in_use_outlive_the_only_given_node(growing, fault, node_project):
     with ExitStack() as stack:
         async with garbagetruck.connect(timeout=60) as truck:
             await truck.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=GRACE_MS))
             await truck.cleanups.set_fleet_brake(enabled=False)
-            programs = [stack.enter_context(running(*each)) for each in commands(language, growing, request)]
+            programs = [stack.enter_context(running(each, node_project)) for each in commands(growing)]
             things = [(await asyncio.to_thread(each.stdout.readline)).strip() for each in programs]
             assert all(each.startswith(str(growing.files)) for each in things)
             await grow(growing, truck)
@@ -135,7 +133,7 @@ async def test_i15_things_in_use_outlive_the_only_given_node(growing, language, 
         (control := growing.files / "control").touch()
         async with garbagetruck.connect([places(growing, each)["api"] for each in (2, 3)], timeout=60) as truck:
             cleanup = garbagetruck.Cleanup("file", path="control")
-            await truck.acquire("control", holder="all", ttl=3 * TTL_S, cleanup=cleanup)
+            await truck.acquire("control", holder="all", ttl=TTL_S + 5, cleanup=cleanup)
         await eventually(lambda: not control.exists())
         assert list(filter(os.path.exists, things)) == things
 

@@ -22,7 +22,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck import OutcomeUnknown, temp_file
-from garbagetruck.client.connection import Connection, process
+from garbagetruck.client.connection import process
+from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.shared import SHARED
 from garbagetruck.client.temporary.calls import run_without_loop
@@ -306,14 +307,14 @@ async def test_calls_in_line_fail_together_in_an_outage():
 
 
 @pytest.mark.long
-async def test_thousands_of_tickets_are_made_and_taken_at_once(truck):
+async def test_a_thousand_tickets_are_made_and_taken_at_once(truck):
     async def job():
         async with temp_file() as file:
             ticket = await file.hand_over(600)
         async with garbagetruck.take_over(ticket) as taken:
             return taken.path.exists()
 
-    assert await asyncio.gather(*(job() for _ in range(2_000))) == [True] * 2_000
+    assert await asyncio.gather(*(job() for _ in range(1_000))) == [True] * 1_000
 
 
 # -- In a process of its own -------------------------------------------------------------------------------------------

@@ -10,8 +10,7 @@ import pytest
 import garbagetruck
 from garbagetruck.cluster.access.grants import format_proof_line, new_token
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
-from tests.cluster_fixtures.local import STEADY, LocalCluster
-from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
+from tests.cluster_fixtures.local import LocalCluster
 
 DSN = "postgresql://ann:swordfish@127.0.0.1:1/truck"
 FLOOR = '[handlers.file]\nfree_space_min = "1%"\n'
@@ -34,7 +33,7 @@ def read_console(address):
 @pytest.mark.long
 async def test_the_warnings_of_all_nodes_are_shown_and_follow_the_files(tmp_path):
     (handlers := tmp_path / "handlers.toml").write_text("")
-    with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers) as cluster:
+    with LocalCluster(tmp_path / "cluster", handlers=handlers) as cluster:
         n1, n2 = cluster.nodes["n1"], cluster.nodes["n2"]
         await cluster.until_status("n1", lambda status: status.healthy and not status.warnings)
 
@@ -61,20 +60,8 @@ async def test_a_grant_for_a_missing_namespace_is_shown_until_that_exists(tmp_pa
     grants = tmp_path / "grants.toml"
     grants.write_text(f'[app]\nrole = "client"\nnamespaces = ["shop"]\n{format_proof_line(new_token())}')
     access = {"GARBAGETRUCK_ACCESS_MODE": "observe", "GARBAGETRUCK_ACCESS_GRANTS": str(grants)}
-    with LocalCluster(tmp_path / "cluster", nodes=1, environ=STEADY | access) as cluster:
+    with LocalCluster(tmp_path / "cluster", nodes=1, environ=access) as cluster:
         await cluster.until_status("n1", shows('n1: app.namespaces: "shop" has no effect'))
         async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
             await truck.namespaces.set("shop")
         await cluster.until_status("n1", lambda status: not status.warnings)
-
-
-@pytest.mark.long
-async def test_a_node_of_the_last_release_shows_the_warning_of_an_upgraded_one(tmp_path, tmp_path_factory):
-    released = code_of("bae022cc", tmp_path_factory.mktemp("release"))
-    environ = STEADY | {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}
-    with LocalCluster(tmp_path, environ=environ) as cluster:
-        await cluster.drain("n2")
-        same_level = {"GARBAGETRUCK_NODE_FEATURE_LEVEL": str(RELEASES["bae022cc"].level)}
-        cluster.serve("n2", PYTHONPATH=str(ROOT), GARBAGETRUCK_STORAGE_DSN=DSN, **same_level)
-        for asked in ("n1", "n2"):
-            await cluster.until_status(asked, lambda status: status.healthy and shows("n2: storage.dsn")(status))

@@ -1,8 +1,6 @@
-"""Kept stays kept on real processes (I14): through every kind of restart, and for the clients of earlier releases."""
+"""Kept stays kept on real processes (I14), through every kind of restart."""
 
 import asyncio
-import json
-import os
 import shutil
 import signal
 import subprocess
@@ -11,8 +9,7 @@ import sys
 import pytest
 
 import garbagetruck
-from tests.cluster_fixtures.local import STEADY, LocalCluster
-from tests.cluster_fixtures.releases import code_of
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -21,7 +18,7 @@ COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()
 
 
 async def job(truck, name, *paths, keep=False):
-    lease = await truck.acquire(name, holder="job", ttl=3.0, cleanup=[f"file:path={each}" for each in paths])
+    lease = await truck.acquire(name, holder="job", ttl=10.0, cleanup=[f"file:path={each}" for each in paths])
     await truck.release(lease, keep_resource=keep)
     return lease
 
@@ -47,7 +44,7 @@ async def test_i14_keeps_survive_restarts_and_restore(tmp_path):
         await until_over(truck)
         assert {each.name for each in cluster.files.glob("[!.]*")} == set(kept)
 
-    with LocalCluster(tmp_path / "cluster", environ=STEADY, storage=tmp_path / "copies") as cluster:
+    with LocalCluster(tmp_path / "cluster", storage=tmp_path / "copies") as cluster:
         await cluster.until_all_serve()
         async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
             await keep("in-the-snapshots")
@@ -93,62 +90,3 @@ def restore_from_storage(cluster, copies):
     flags = ["--from", copies, "--config", cluster.nodes["n1"].config, "--yes", "--old-cluster-is-dead"]
     subprocess.run([*COMMAND, "snapshot", "restore", *flags], check=True, stdin=subprocess.DEVNULL)
     cluster.serve("n1")
-
-
-OLD_PROGRAM = """
-import asyncio, json, sys
-import garbagetruck
-
-async def main(endpoints, last_index):
-    async with garbagetruck.connect(endpoints, timeout=30) as truck:
-        events = []
-        async for event in truck.watch(from_index=1):
-            events.append([event.resource, event.type])
-            if event.index >= last_index:
-                break
-        listed = [each.name async for each in truck.resources.list()]
-        waiting = [each.resource async for each in truck.cleanups.list()]
-        async with truck.session(holder="old", ttl=30.0) as session:
-            async with session.lease("first", cleanup=garbagetruck.Cleanup("file", path="d/blob")):
-                pass
-        print(json.dumps([garbagetruck.__version__, events, listed, waiting, (await truck.status()).healthy]))
-
-asyncio.run(main(sys.argv[1], int(sys.argv[2])))
-"""
-
-
-@pytest.mark.parametrize("release", ["28842f1", "afb48807"])
-async def test_i13_old_client_never_sees_keep_as_deletion(release, tmp_path, tmp_path_factory):
-    code = code_of(release, tmp_path_factory.mktemp(release))
-
-    def run(*command):
-        environ = os.environ | {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code), "GARBAGETRUCK_ENDPOINTS": endpoints}
-        return subprocess.run(command, env=environ, check=True, stdout=subprocess.PIPE, text=True, timeout=60).stdout
-
-    with LocalCluster(tmp_path, environ=STEADY) as cluster:
-        await cluster.until_all_serve()
-        endpoints, blob = cluster.endpoints, cluster.files / "d/blob"
-        blob.parent.mkdir()
-        for each in blob, cluster.files / "row":
-            each.touch()
-        async with garbagetruck.connect(endpoints, timeout=30) as truck:
-            await job(truck, "first", "d/blob", keep=True)
-            await job(truck, "duplicate", "d/blob", "row")
-            await until_over(truck)
-            last_index = (await truck.resources.explain("duplicate")).history[-1].index
-            await job(truck, "folder", "d")
-            await cluster.until_status("n1", lambda status: status.cleanup.contains_kept == 1)
-
-            for command in "status", "resource list", "cleanup list", "cleanup preview", "resource explain duplicate":
-                run(*COMMAND, *command.split())
-                json.loads(run(*COMMAND, *command.split(), "-o", "json"))
-            if release == "afb48807":
-                done = json.loads(run(*COMMAND, "cleanup", "list", "--state", "done", "-o", "json"))
-                assert [each["target"].rpartition("/")[2] for each in done["cleanups"]] == ["row"]
-            await truck.resources.forget("folder", reason="a test")
-            version, events, *rest = json.loads(run(sys.executable, "-c", OLD_PROGRAM, endpoints, str(last_index)))
-            await until_over(truck)
-        assert (version, rest) == ("0.1.0", [[], [], True])
-        assert events[-1] == ["duplicate", "resource_forgotten"]
-        assert "cleanup_done" not in {kind for _, kind in events}
-        assert blob.exists()

@@ -107,21 +107,6 @@ class Service:
         return self.open("take_over", *steps, ticket=upload.ticket)
 
 
-class Customers:
-    """Each turn, one service passes an upload to the other, which keeps some. Nobody retries a call that fails."""
-
-    def __init__(self, sender, receiver):
-        self._sender, self._receiver, self._uploads = sender, receiver, []
-        self._jobs = itertools.cycle([["keep"], [], ["keep_as"], []])
-
-    def turn(self):
-        ended = [each for each in self._uploads if "ended" in each.events]
-        for upload in ended:
-            if "handed_over" in upload.events:
-                self._receiver.take_over(upload, *next(self._jobs))
-        self._uploads = [each for each in self._uploads if each not in ended] or [self._sender.upload()]
-
-
 @contextmanager
 def repeating(period_s, *actions):
     """Repeat the actions on a thread. Their failure is raised at the end."""
@@ -139,15 +124,3 @@ def repeating(period_s, *actions):
         finally:
             done.set()
         repeated.result()
-
-
-@contextmanager
-def traffic(pairs):
-    """Uploads pass both ways, and each service is in the middle of a `take_over`, which it keeps at the end."""
-    long_jobs = [receiver.take_over(sender.upload(), "wait", "keep") for sender, receiver in pairs]
-    for each in long_jobs:
-        each.until("waiting")
-    with repeating(2, *(Customers(*pair).turn for pair in pairs)):
-        yield
-    for each in long_jobs:
-        each.finish()

@@ -165,12 +165,9 @@ class Race:
                 "hand_over": lambda: self._ask(block, "hand_over", "2h"),
                 "keep": lambda: self._ask(block, "keep"),
             }
-            names = self._chance.sample([*calls], len(calls))
             if isinstance(self._store, Root):
                 calls["keep_as"] = lambda: self._keep_as(block, self._named)
-                # After a call of `keep` or `hand_over`, version 0.7 copies the file without asking about it.
-                names.insert(0 if self._program.name.endswith("0.7") else len(names), "keep_as")
-            for name in names:
+            for name in self._chance.sample([*calls], len(calls)):
                 assert await _unless_refused(calls[name]()) is None, f"{name} was granted after the mark"
         await self._erase(block.location)
         return ERASURE_FIRST

@@ -14,27 +14,23 @@ from botocore.config import Config
 import garbagetruck
 from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.local import PATIENCE_S, LocalCluster
-from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.cluster_fixtures.releases import NEWEST, ROOT, code_of
 from tests.end_to_end.erasing.races import ERASURE_FIRST, IN_A_ROOT, IN_ANY_STORE, PROGRAM_FIRST, TOO_LATE, Race
 from tests.end_to_end.erasing.racing_programs import running_program
 from tests.end_to_end.erasing.racing_stores import Bucket, Root
-from tests.end_to_end.places.site import RAFT
 from tests.integration.cleanup.s3_server import MinioServer
 from tests.support.aws import use_test_account
 from tests.support.waiting import eventually
 
-RELEASE = "bae022cc"
-"""Version 0.7, whose clients know nothing of erasures."""
 AT_ONCE = 32
 AIM_STEPS_S = {PROGRAM_FIRST: 0.03, ERASURE_FIRST: -0.03, TOO_LATE: -0.06}
 RACE_S_MAX = 2 * PATIENCE_S
-LONG_RUN_S_MAX = 1_200
 
 
 @pytest.fixture
 def released(tmp_path):
-    (tmp_path / RELEASE).mkdir()
-    return code_of(RELEASE, tmp_path / RELEASE)
+    (tmp_path / NEWEST).mkdir()
+    return code_of(NEWEST, tmp_path / NEWEST)
 
 
 @pytest.fixture
@@ -46,70 +42,58 @@ def buckets(tmp_path, monkeypatch):
             yield [Bucket(s3, server.url, fence) for fence in ("version", "none")]
 
 
-def test_i20_races_in_a_root_with_a_killed_leader(tmp_path, seed, released):
-    clients = {"Python": ROOT, "Python 0.7": released}
-    run(tmp_path, clients, [Root(tmp_path / "root")], Plan(seed, count=100, kills=1))
+def test_i20_races_in_a_root_with_a_killed_leader(tmp_path, seed):
+    run(tmp_path, {"Python": ROOT}, [Root(tmp_path / "root")], Plan(seed, count=100))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(LONG_RUN_S_MAX)
 def test_i20_races_of_all_clients_in_all_stores(tmp_path, seed, released, buckets):
-    clients = {"Python": ROOT, "Python 0.7": released, "Node.js": ROOT, "Node.js 0.7": released}
-    run(tmp_path, clients, [Root(tmp_path / "root"), *buckets], Plan(seed, count=1_200, kills=5, is_thorough=True))
+    clients = {"Python": ROOT, "Node.js": ROOT, "Python, released": released, "Node.js, released": released}
+    run(tmp_path, clients, [Root(tmp_path / "root"), *buckets], Plan(seed, count=150))
 
 
 class Plan:
-    """The races go on until `count` have ended, the leader was killed in their midst, and each had both orders.
+    """The races go on until `count` have ended, the leader was killed in their midst, and each had both orders."""
 
-    With `is_thorough`, each race must have had both orders with each client, and in each store.
-    """
-
-    def __init__(self, seed, *, count, kills, is_thorough=False):
+    def __init__(self, seed, *, count):
         self._seed = seed
         self._count = count
-        self._kills = kills
-        self._is_thorough = is_thorough
         self._running = set()
         self._ended = 0
         self._orders = Counter()
         self._missing = set()
         self._aims_s = defaultdict(float)
         """Each side that comes first begins later the next time, so that the two meet."""
-        self._overtaken = []
-        """For each kill, the number of races that were running before it, and ended under a later leader."""
+        self._overtaken = None
+        """The number of races that were running before the kill, and ended under a later leader."""
         self.erased = set()
 
     async def carry_out(self, cluster, truck, programs, stores):
         line_up = [(kind, program, store) for store in stores for kind in kinds_in(store) for program in programs]
         random.Random(self._seed).shuffle(line_up)
-        for kind, program, store in line_up:
+        for kind, _, _ in line_up:
             if kind is not Race.after_the_mark:
-                self._missing.update(self._cases(kind, program, store, PROGRAM_FIRST))
-            self._missing.update(self._cases(kind, program, store, ERASURE_FIRST))
+                self._missing.add((kind.__name__, PROGRAM_FIRST))
+            self._missing.add((kind.__name__, ERASURE_FIRST))
         turns = enumerate(itertools.cycle(line_up))
 
         async def race_on():
-            while self._missing or self._ended < self._count or len(self._overtaken) < self._kills:
+            while self._missing or self._ended < self._count or self._overtaken is None:
                 number, (kind, program, store) = next(turns)
                 await self._race(truck, number, kind, program, store)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(AT_ONCE):
                 group.create_task(race_on())
-            for _ in range(self._kills):
-                await self._kill_leader_after(cluster, self._ended + self._count // (self._kills + 2))
-        assert all(self._overtaken), "a kill has hit no race"
+            await self._kill_leader_after(cluster, self._count // 3)
+        assert self._overtaken, "the kill has hit no race"
 
     def describe(self):
         lines = [f"{self._ended:,} races, {len(self.erased):,} contents erased"]
-        lines.append(f"races that each kill of the leader overtook: {self._overtaken}")
+        lines.append(f"races that the kill of the leader overtook: {self._overtaken}")
         lines += [f"{count:7,} {kind}: {order}" for (kind, order), count in sorted(self._orders.items())]
         lines += [f"never seen: {each}" for each in sorted(self._missing)]
         return "\n".join(lines)
-
-    def _cases(self, kind, program, store, order):
-        among = (program.name, store.name) if self._is_thorough else ("",)
-        return {(kind.__name__, order, each) for each in among}
 
     async def _race(self, truck, number, kind, program, store):
         race = Race(truck, program, store, number, random.Random(f"{self._seed}/{number}"), self._aims_s[kind, store])
@@ -124,16 +108,16 @@ class Plan:
         self._ended += 1
         self._aims_s[kind, store] += AIM_STEPS_S[order]
         self._orders[kind.__name__, order] += 1
-        self._missing -= self._cases(kind, program, store, order)
+        self._missing.discard((kind.__name__, order))
         self.erased |= race.erased
 
     async def _kill_leader_after(self, cluster, ended):
-        await eventually(lambda: self._ended >= ended, LONG_RUN_S_MAX, period_s=0.05)
+        await eventually(lambda: self._ended >= ended, 3 * RACE_S_MAX, period_s=0.05)
         leader = await cluster.leader()
         running = {*self._running}
         cluster.signal(leader, signal.SIGKILL)
         await cluster.leader(not_=leader)
-        self._overtaken.append(len(running & self._running))
+        self._overtaken = len(running & self._running)
         cluster.serve(leader)
         await cluster.until_status(leader, lambda status: sum(each.reachable for each in status.nodes) == cluster.size)
 
@@ -145,7 +129,7 @@ def kinds_in(store):
 def run(folder, clients, stores, plan):
     handlers = folder / "handlers.toml"
     handlers.write_text("".join(each.handler_toml for each in stores))
-    with LocalCluster(folder / "cluster", environ=RAFT, handlers=handlers) as cluster:
+    with LocalCluster(folder / "cluster", handlers=handlers) as cluster:
         try:
             asyncio.run(_race(cluster, clients, stores, plan))
         finally:

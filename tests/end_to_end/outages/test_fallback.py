@@ -23,6 +23,8 @@ from tests.unit.api.callers import token
 
 long = pytest.mark.long
 PRIVATE = "INVALID_ARGUMENT.*private to"
+WAIT_S_MAX = 8
+"""Less than the timeout of a call, which a block that does not fall back would sit out."""
 BACKGROUND = {"Check", "ListMembers", "RenewSession", "AttachSession"}
 
 
@@ -70,9 +72,9 @@ def test_it_acts_as_tempfile_and_warns_once_for_each_outage(app, proxy, system_f
 def test_only_the_first_block_waits_and_the_program_ends_at_once(app, proxy):
     leased(app).leave()
     proxy.fault = "silence"
-    assert 0.8 < seconds_of(lambda: app.temp_dir(fallback=True).leave()) < 1.5
-    assert seconds_of(lambda: app.temp_dir(fallback=True).leave()) < 0.5
-    assert seconds_of(app.process.rest) < 2
+    first_s, *later_s = (seconds_of(lambda: app.temp_dir(fallback=True).leave()) for _ in range(4))
+    assert min(later_s) < 0.8 < first_s < WAIT_S_MAX
+    assert seconds_of(app.process.rest) < WAIT_S_MAX
 
 
 @long
@@ -80,9 +82,8 @@ def test_outage_within_the_block_shows_no_error_and_no_long_wait(app, proxy, adm
     first = leased(app)
     second = leased(app)
     proxy.fault = "silence"
-    assert seconds_of(first.leave) < 1.5
-    assert seconds_of(lambda: app.use(second / "part").leave()) < 0.5
-    assert seconds_of(second.leave) < 0.5
+    first_s = seconds_of(first.leave)
+    assert seconds_of(lambda: app.use(second / "part").leave()) + seconds_of(second.leave) < first_s < WAIT_S_MAX
     assert holders(admin, first)
     proxy.fault = ""
     goes(first, second)
@@ -112,7 +113,7 @@ def test_sockets_to_a_frozen_node_do_not_pile_up(app, monkeypatch):
         app.temp_dir(fallback=True).leave()
         until(lambda: len(open_ports()) > 3, period_s=0.2)
         earlier = open_ports()
-        until(lambda: earlier.isdisjoint(open_ports()), 20, period_s=0.2)
+        until(lambda: earlier.isdisjoint(open_ports()), period_s=0.2)
 
 
 @long
@@ -294,18 +295,23 @@ def test_i15_run_falls_back_and_outlasts_its_last_process(proxy, system_folder):
 
 
 @long
-@pytest.mark.parametrize("fault", ["", "outage"])
+@pytest.mark.parametrize(("new_app", "fault"), [("python", ""), ("node", "outage")], indirect=["new_app"])
 def test_command_of_run_inherits_the_rules(fault, new_app, proxy, folder, tmp_path, system_folder):
-    proxy.fault = fault
-    with new_app(*RUN, "sh", "-c", f'printf %s "$TMPDIR" > {tmp_path}/told; exec "$@"', "-") as app:
-        app.temp_file(fallback=True).leave()
-        work = Path((tmp_path / "told").read_text())
-        assert (work.parent == system_folder) == bool(fault)
-        (work / "upload").write_text("result")
-        with app.use(work / "upload") as upload:
-            refuses(PRIVATE, upload.hand_over, "1h")
-            proxy.fault = ""
-            upload.keep_as(folder / "result")
-        app.process.rest()
-    goes(work)
-    assert (folder / "result").read_text() == "result"
+    def run():
+        """Return whether the folder has fallen back, as it also may on a busy machine."""
+        proxy.fault = fault
+        (folder / "result").unlink(missing_ok=True)
+        with new_app(*RUN, "sh", "-c", f'printf %s "$TMPDIR" > {tmp_path}/told; exec "$@"', "-") as app:
+            app.temp_file(fallback=True).leave()
+            work = Path((tmp_path / "told").read_text())
+            (work / "upload").write_text("result")
+            with app.use(work / "upload") as upload:
+                refuses(PRIVATE, upload.hand_over, "1h")
+                proxy.fault = ""
+                upload.keep_as(folder / "result")
+            app.process.rest()
+        goes(work)
+        assert (folder / "result").read_text() == "result"
+        return work.parent == system_folder
+
+    until(lambda: run() == bool(fault))

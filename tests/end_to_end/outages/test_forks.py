@@ -3,12 +3,12 @@
 import sys
 import textwrap
 from contextlib import ExitStack
+from itertools import cycle
 
 import pytest
 
 from tests.end_to_end.apps import Program
 from tests.integration.temporary.support import holders, sent
-from tests.support.sizes import long_except
 from tests.support.waiting import until
 
 PROGRAM = """
@@ -85,12 +85,17 @@ def forks(proxy, node, admin):
 
 
 def end_of(admin, path):
-    until(lambda: not holders(admin, path), 20)
+    until(lambda: not holders(admin, path))
     return "kept" if admin.resources.explain(path).kept else "free"
 
 
-@pytest.mark.parametrize("case", long_except(CASES, "keep"))
-@pytest.mark.parametrize("fault", long_except(["outage", "silence"], "outage"))
+@pytest.mark.parametrize(
+    ("case", "fault"),
+    [
+        ("keep", "outage"),
+        *(pytest.param(*each, marks=pytest.mark.long) for each in zip(CASES, cycle(["silence", "outage"]))),
+    ],
+)
 def test_i15_child_works_and_parent_finishes(forks, proxy, admin, case, fault):
     before, end = CASES[case]
     _, path = forks(before, fault)
