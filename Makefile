@@ -12,6 +12,8 @@ PIP := bin/python -m pip install --quiet --disable-pip-version-check --no-deps -
 PIP_INSTALL := $(VENV)/$(PIP)
 # Further arguments for pytest, given on the command line.
 PYTEST :=
+# The tests talk only to their own servers. Loading the public authorities would cost each process a fifth of a second.
+NO_AUTHORITIES := SSL_CERT_FILE=/dev/null NODE_EXTRA_CA_CERTS=
 
 RUNTIME := $(VENV)/.runtime-installed
 DEVELOPMENT := $(VENV)/.dev-installed
@@ -23,7 +25,7 @@ COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 ETCD := $(VENV)/etcd/.installed
 # The release that the table `blocks` compares with.
-RELEASE_COMMIT := bae022cc
+RELEASE_COMMIT := 6e869917
 RELEASE := $(VENV)/releases/$(RELEASE_COMMIT)/.installed
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
@@ -87,9 +89,10 @@ quick: ## the static checks, and the tests that are quick by their recorded dura
 	+@$(SIDE_BY_SIDE) types $(SHORT_CHECKS)
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
-# One at a time, because many of them start clusters. `make chaos` runs the same.
-long: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) ## the long tests, and the randomized ones with a new seed
-	$(BIN)/python -m pytest -m "(long or randomized) and not deploy" $(PYTEST)
+# Three workers for two cores, because many tests wait. A file stays on one worker, with its clusters.
+long: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) $(COMPILED) ## the long tests, and the randomized ones with a new seed
+	$(NO_AUTHORITIES) $(BIN)/python -m pytest --numprocesses 3 --dist loadfile --no-loadscope-reorder --durations 20 \
+		-m "(long or randomized) and not deploy" $(PYTEST)
 
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
 	$(BIN)/ruff check --quiet --select I --fix .
@@ -128,10 +131,9 @@ generated: $(DEVELOPMENT) ## is the generated code what its source gives
 
 # Four workers for two cores, because many tests wait. Tests that start clusters of three nodes share one worker
 # (tests/conftest.py), so that the clusters do not starve each other. Simulations run at a low priority.
-# These tests talk only to their own servers. Loading the public authorities would cost each process a fifth of a second.
 PYTEST_ALL = $(BIN)/python -m pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder -m "not long" $(PYTEST)
 pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long ones
-	SSL_CERT_FILE=/dev/null NODE_EXTRA_CA_CERTS= $(PYTEST_ALL)
+	$(NO_AUTHORITIES) $(PYTEST_ALL)
 
 unit: $(DEVELOPMENT) ## the tests in tests/unit
 	$(BIN)/python -m pytest tests/unit -m "not long"

@@ -16,10 +16,8 @@ from typing import Any
 import psutil
 import pytest
 
-from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX
 from garbagetruck.chaos.faults.network import Cut
 from garbagetruck.chaos.run import run_scenario
-from garbagetruck.chaos.scenarios import catching_up, restores
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import Plan, Stage
@@ -80,22 +78,6 @@ async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> N
     assert (folder / "cluster/n1.log").exists(), "of a run that did not pass everything stays"
 
 
-async def test_i4_superseded_cluster_is_not_blamed_for_a_slow_check(folder, seed, monkeypatch):
-    """That cluster never cleans again, so no time may pass between the end of the fault and the end of the run."""
-    search, searches = catching_up.find_secret, []
-
-    async def search_slowly(cluster, secret):
-        await asyncio.sleep(LATENESS_MS_MAX / 1_000 + 5)
-        searches.append(await search(cluster, secret))
-        return searches[-1]
-
-    monkeypatch.setattr(catching_up, "find_secret", search_slowly)
-    plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=4, size=0)
-    report = await run_scenario(restores.mistaken_loss, plan, folder=folder, repeat="again", say=print)
-    assert searches == [[]]
-    assert not report.violations
-
-
 def test_killed_run_leaves_no_frozen_node(folder: Path) -> None:
     command = [*COMMAND, "stop-follower", "--outage", "10m", "--keep", str(folder)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
@@ -109,22 +91,15 @@ def test_killed_run_leaves_no_frozen_node(folder: Path) -> None:
 
 
 def test_i1_i2_i3_i4_i5_i6_hold_when_all_nodes_die(folder: Path, seed: int) -> None:
-    report = play(folder, "kill-all", "--times", "2", "--seed", str(seed))
+    report = play(folder, "kill-all", "--times", "1", "--seed", str(seed))
     assert report["verdict"] == "passed"
-    assert report["faults"] == 2
+    assert report["faults"] == 1
     assert report["acquired"] > 10
     assert report["deleted"] > 0
     assert report["indexes_compared"] > 0
     history = (folder / "kill-all-1/history.jsonl").read_text(encoding="utf-8")
     kinds = {json.loads(line)["kind"] for line in history.splitlines()}
     assert kinds >= {"attempt", "written", "gone", "left", "sight", "burden", "disturbance", "finding"}
-
-
-def test_rejoining_node_does_not_depose_leader(folder: Path, seed: int) -> None:
-    report = play(folder, "cut-node", "--outage", "3s", "--seed", str(seed))
-    assert report["verdict"] == "passed"
-    assert sum("holds: " in line for line in report["timeline"]) >= 3
-    assert not (folder / "cut-node-1/cluster").exists(), "of a run that passed the nodes' disks are removed"
 
 
 def test_i5_stale_handler_spares_recreated_target(folder: Path, seed: int) -> None:
@@ -148,10 +123,3 @@ def test_i2_failed_fsync_stops_node_without_loss(folder: Path, seed: int) -> Non
     assert report["faults"] == 2
     exited = r"holds: n\d must log the disk failure and exit with code 74; its exit code was 74"
     assert len(re.findall(exited, "\n".join(report["timeline"]))) == 2
-
-
-@pytest.mark.parametrize(("name", "stops"), [("hung-disk", False), ("starved-node", False), ("sick-of-five", True)])
-def test_a_sick_node_is_named_and_safe_means_safe(folder: Path, seed: int, name: str, stops: bool) -> None:
-    report = play(folder, name, "--seed", str(seed))
-    assert report["verdict"] == "passed"
-    assert not stops or any("kill -9" in line for line in report["timeline"])

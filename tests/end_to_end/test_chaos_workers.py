@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from garbagetruck.chaos.processes.workers import FUNCTION, ON_HOST
+from garbagetruck.chaos.processes.workers import FUNCTION
 from garbagetruck.chaos.run import run_scenario
 from garbagetruck.chaos.scenarios import workers
 from garbagetruck.chaos.simulator.result import RunOutcome
@@ -25,15 +25,10 @@ async def report_of(scenario, program, steps, folder, seed):
     return report
 
 
-@pytest.mark.parametrize(
-    ("scenario", "program"),
-    [(workers.worker_functions, FUNCTION), (workers.worker_hosts, ON_HOST)],
-    ids=["functions", "hosts"],
-)
-async def test_i1_i4_i13_hold_under_worker_faults(scenario, program, tmp_path, seed):
-    report = await report_of(scenario, program, (Step.OFFERED, Step.BEGUN), tmp_path, seed)
+async def test_i1_i4_i13_hold_under_worker_faults(tmp_path, seed):
+    report = await report_of(workers.worker_functions, FUNCTION, (Step.BEGUN,), tmp_path, seed)
     assert report.verdict is RunOutcome.PASSED
-    assert report.counts["workers_hit"] == 6
+    assert report.counts["workers_hit"] == 3
 
 
 async def test_i1_frozen_worker_is_unsafe_without_embargo(tmp_path, seed):

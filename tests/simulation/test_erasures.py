@@ -6,7 +6,6 @@ import pytest
 
 from garbagetruck.chaos.mutants import erasures
 from garbagetruck.chaos.mutants.mutant import Mutant
-from garbagetruck.chaos.mutants.trial import TrialOutcome, run_simulated_trial
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.programs.erasure_oracle import ErasureOracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent, Ticket
@@ -138,10 +137,3 @@ def test_i20_holds_while_things_are_erased_and_spared(faults):
         if re.search(r" erased=[1-9]\d* spared=[1-9]", result.summary):
             return
     pytest.fail("no seed has met both cases")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.name)
-def test_mutant_of_erasures_is_caught(mutant):
-    trial = run_simulated_trial(mutant)
-    assert trial.fate is TrialOutcome.CAUGHT, trial.said

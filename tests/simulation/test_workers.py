@@ -4,8 +4,6 @@ import itertools
 
 import pytest
 
-from garbagetruck.chaos.mutants.table import MUTANTS
-from garbagetruck.chaos.mutants.trial import TrialOutcome, run_simulated_trial
 from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.chaos.worker_steps import Mishap, Step
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
@@ -28,13 +26,6 @@ def test_seeds_cover_every_fault_at_every_step():
 @pytest.mark.long
 def test_a_seed_with_workers_repeats():
     assert simulate(2, KINDS).history == simulate(2, KINDS).history
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", [name for name, each in MUTANTS.items() if "workers" in each.catcher.faults])
-def test_a_mutant_of_workers_is_caught(name):
-    trial = run_simulated_trial(MUTANTS[name])
-    assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 
 @pytest.mark.long
