@@ -95,12 +95,9 @@ async def refuses(cluster: LocalCluster, node_id: str) -> str:
 
 
 @pytest.mark.long
-async def test_restore_after_majority_loss_loses_nothing(
-    cluster: LocalCluster,
-) -> None:
-    """I2, I5, I9."""
-    loaded = await load(cluster)
+async def test_i2_i5_i9_restore_after_majority_loss_loses_nothing(cluster: LocalCluster) -> None:
     await eventually(lambda: has_founding_time(cluster))
+    loaded = await load(cluster)
     await disaster(cluster)
 
     for node_id in WIPED:
@@ -114,7 +111,7 @@ async def test_restore_after_majority_loss_loses_nothing(
     assert f"snapshot restore --from {cluster.nodes[LEFT].data_dir}" in str(line["what_to_do"])
     async with garbagetruck.connect(cluster.nodes[LEFT].api) as truck:
         with pytest.raises(Unavailable) as caught:
-            await truck.acquire("late", holder="tests", ttl=TTL_S, timeout=6.0)
+            await truck.acquire("late", holder="tests", ttl=TTL_S, timeout=3.0)
         assert caught.value.reason in {"NO_LEADER", "NO_QUORUM"}
 
     config = cluster.nodes["n1"].config

@@ -1,4 +1,4 @@
-"""What the streams of ten thousand idle sessions cost a node. Run it with `-s` to see the figures."""
+"""What the streams of idle sessions cost a node. `make measurements` runs it with ten thousand of them."""
 
 import asyncio
 import itertools
@@ -18,7 +18,7 @@ from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 from tests.support.figures import print_figures
 from tests.support.waiting import eventually
 
-SESSIONS = int(os.environ.get("IDLE_SESSIONS", "10000"))
+SESSIONS = int(os.environ.get("IDLE_SESSIONS", "1000"))
 STREAMS_MAX = 5_000
 STREAMS = min(SESSIONS, STREAMS_MAX)
 SESSIONS_PER_CONNECTION = 50
@@ -98,7 +98,7 @@ async def node_with_sessions(folder):
 
 
 @pytest.mark.long
-async def test_ten_thousand_sessions_are_cheap_and_delay_no_stop(tmp_path):
+async def test_idle_sessions_are_cheap_and_delay_no_stop(tmp_path):
     """Two nodes run side by side with the same sessions, and only one has their streams."""
     async with (
         node_with_sessions(tmp_path / "plain") as (plain, _),

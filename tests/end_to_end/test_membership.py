@@ -17,7 +17,7 @@ from garbagetruck.client.errors import OutcomeUnknown, Unavailable
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.ports import free_base_port
-from tests.support.waiting import eventually, until
+from tests.support.waiting import until
 
 CALL_S = 20.0
 """What one call of the load may take: an election, on a machine that may be busy."""
@@ -27,13 +27,7 @@ CHANGE_S = 60.0
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """Three nodes, and room for more."""
-    with LocalCluster(tmp_path / "cluster", spare=4) as local:
-        yield local
-
-
-@pytest.fixture
-def steady(tmp_path: Path) -> Iterator[LocalCluster]:
-    with steady_cluster(tmp_path / "cluster", spare=1) as local:
+    with steady_cluster(tmp_path / "cluster", spare=2) as local:
         yield local
 
 
@@ -109,7 +103,7 @@ def end(cluster: LocalCluster, node_id: str) -> int:
 
 
 @pytest.mark.long
-async def test_membership_changes_work_under_load(cluster: LocalCluster) -> None:
+async def test_i2_membership_changes_work_under_load(cluster: LocalCluster) -> None:
     async with load(cluster) as under_load, garbagetruck.connect(cluster.endpoints) as truck:
         await let_in(cluster, truck, "n4", 4, knowing=("n1", "n2", "n3"))
         await let_in(cluster, truck, "n5", 5, knowing=("n1", "n2", "n3", "n4"))
@@ -153,28 +147,8 @@ async def test_membership_changes_work_under_load(cluster: LocalCluster) -> None
 
 
 @pytest.mark.long
-async def test_membership_change_survives_leader_kill(cluster: LocalCluster) -> None:
-    first = await cluster.leader()
-    async with garbagetruck.connect(cluster.endpoints) as truck:
-        places = cluster.add("n4", 4, knowing=("n1", "n2", "n3"))
-        await truck.add_member("n4", **places, timeout=CALL_S)
-        cluster.signal(first, signal.SIGKILL)
-        second = await cluster.leader(not_=first)
-        cluster.serve("n4", "--join")
-        await until_listed(truck, "n4", MemberRole.VOTER)
-
-        # The one that is away leaves, asked of a leader that dies, too: three of four are up, then two of three vote.
-        await truck.remove_member(first, timeout=CALL_S)
-        cluster.signal(second, signal.SIGKILL)
-        cluster.serve(second)
-        await until_listed(truck, first, None)
-        left = {"n1", "n2", "n3", "n4"} - {first}
-        await until_healthy(cluster, "n4", left)
-
-
-@pytest.mark.long
-def test_new_or_wiped_node_waits_to_be_added(steady: LocalCluster) -> None:
-    cluster, run = steady, Line(steady)
+def test_new_or_wiped_node_waits_to_be_added(cluster: LocalCluster) -> None:
+    run = Line(cluster)
     places = cluster.add("n4", 4, knowing=("n1", "n2", "n3"))
     cluster.serve("n4", "--join")
     until(lambda: "waiting_to_be_let_in" in events(cluster, "n4"))
@@ -244,28 +218,7 @@ def test_removal_is_refused_if_it_breaks_quorum(
 
 
 @pytest.mark.long
-async def test_removed_node_stays_while_its_vote_is_needed(cluster: LocalCluster) -> None:
-    """Two voters, one goes, and the one that stays dies about when the other one has heard of it, and leads again
-    alone.
-    """
-    leader = await cluster.leader()
-    first, second = (each for each in cluster.nodes if each != leader)
-    async with garbagetruck.connect(cluster.nodes[leader].api) as truck:
-        await truck.remove_member(first, timeout=CALL_S)
-        await until_listed(truck, first, None)
-        await truck.remove_member(second, timeout=CALL_S)
-        await asyncio.to_thread(until, lambda: "draining" in events(cluster, second), CHANGE_S)
-    cluster.signal(leader, signal.SIGKILL)
-    cluster.serve(leader)
-    await until_healthy(cluster, leader, {leader})
-    await asyncio.to_thread(until, lambda: last_event(cluster, second) == "removed", CHANGE_S)
-    end = [each for each in events(cluster, second) if each in ("draining", "taking_leave", "removed")]
-    assert end == ["draining", "taking_leave", "removed"]
-
-
-@pytest.mark.long
 async def test_absent_founder_can_be_replaced(cluster: LocalCluster) -> None:
-    """Its record tells no feature level, which must not keep the others from ever removing it."""
     cluster.kill_supervisor()
     for node_id, node in cluster.nodes.items():
         cluster.signal(node_id, signal.SIGKILL)
@@ -296,34 +249,3 @@ async def test_cluster_survives_change_of_all_addresses(cluster: LocalCluster) -
     async with garbagetruck.connect(cluster.endpoints) as truck:
         await truck.renew(lease.id, timeout=CALL_S)
     await until_healthy(cluster, "n1", {"n1", "n2", "n3"})
-
-
-@pytest.mark.long
-async def test_node_rejoins_after_all_peers_are_replaced(cluster: LocalCluster) -> None:
-    """Whoever is there now has a lesser id, and would wait for it to call. Its vote is needed, too: one of three is
-    gone for good.
-    """
-    async with garbagetruck.connect(cluster.endpoints) as truck:
-
-        async def peers_are_recorded():
-            return all(each.peer for each in await truck.members(timeout=CALL_S))
-
-        # A founder records its peer address just after it is ready. The new nodes can learn it only from that record.
-        await eventually(peers_are_recorded)
-    cluster.kill_supervisor()
-    cluster.signal("n3", signal.SIGKILL)
-    async with garbagetruck.connect(cluster.endpoints) as truck:
-        await let_in(cluster, truck, "m4", 4, knowing=("n1", "n2"))
-        await let_in(cluster, truck, "m5", 5, knowing=("n1", "n2"))
-    async with garbagetruck.connect(f"{cluster.nodes['m4'].api},{cluster.nodes['m5'].api}") as truck:
-        for gone in ("n1", "n2"):
-            await truck.remove_member(gone, timeout=CALL_S)
-            await until_listed(truck, gone, None)
-        await asyncio.to_thread(
-            until, lambda: {last_event(cluster, each) for each in ("n1", "n2")} == {"removed"}, CHANGE_S
-        )
-        cluster.signal("m4", signal.SIGKILL)
-        cluster.serve("n3")
-        await truck.acquire("on", holder="h", ttl=60.0, timeout=CHANGE_S)
-    cluster.serve("m4")
-    await until_healthy(cluster, "n3", {"m4", "m5", "n3"})

@@ -14,7 +14,7 @@ import pytest
 
 import garbagetruck
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.integration.cleanup.mounting import Mounts
 from tests.programs import program
@@ -111,8 +111,7 @@ def running(services):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("path", ["same", "new"])
-def test_i1_a_root_moves_while_services_write(tmp_path, path):
+def test_i1_a_root_moves_while_services_write(tmp_path):
     program("rsync")
     old, new, beneath, mounts = tmp_path / "srv/uploads", tmp_path / "mnt/uploads", tmp_path / "old", Mounts(tmp_path)
     (tmp_path / "production").mkdir()
@@ -120,7 +119,7 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
     (tmp_path / "production/grants.toml").touch()
     (tmp_path / "production/cluster.toml").write_text(HANDLERS.format(root=old))
     handlers = shutil.copy(tmp_path / "production/cluster.toml", tmp_path / "handlers.toml")
-    steps = [each for each in blocks(PAGE) if path == "new" or each.heading != "Change the path"]
+    steps = blocks(PAGE)
     with ExitStack() as stack:
         stack.callback(mounts.take_down)
         for volume in (old, new):
@@ -128,7 +127,7 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
             mounts.memory(volume, "size=64m")
         beneath.mkdir()
         mounts.bind(old, beneath)
-        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers))
+        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", handlers=handlers))
         truck, line = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60)), Line(cluster)
         reader, services = reader_of(tmp_path, cluster), Services(truck, old)
         with truck.temp_file(old, grace=0) as trashed:
@@ -146,8 +145,7 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
             assert services.counts["written"] > written
             assert (in_use.path.read_text(), in_use.lease.lost.is_set()) == ("in use", False)
         assert services.counts["refused"], "the services wrote during the pause"
-        if path == "new":
-            mounts.unmount(old)
+        mounts.unmount(old)
         services.consume_the_rest()
 
         until(lambda: not truck.status().resources)
@@ -173,7 +171,7 @@ def test_i13_whoever_sees_the_old_copy_refuses_it(tmp_path, volume):
             point.mkdir(parents=True)
             mounts.memory(point)
         old.mkdir(exist_ok=True)
-        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers))
+        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers))
         truck, line = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60)), Line(cluster)
         reader = reader_of(tmp_path, cluster)
         with truck.temp_file(old, grace=0) as thing:

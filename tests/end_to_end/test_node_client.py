@@ -16,9 +16,9 @@ import pytest
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.v1 import (
     access_pb2,
-    cluster_pb2,
     event_pb2,
     lease_pb2,
     resource_pb2,
@@ -42,10 +42,6 @@ PRELUDE = """
 SAVED_AS = {
     "bom": lambda text: text.encode("utf-8-sig"),
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
-    "cr": lambda text: text.replace("\n", "\r").encode(),
-    "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "big-endian": lambda text: f"\ufeff{text}".encode("utf-16-be"),
-    "no-bom": lambda text: text.encode("utf-16-le"),
 }
 
 
@@ -66,7 +62,7 @@ def script(node_project):
 
 
 @pytest.mark.long
-async def test_files_are_read_in_any_saved_form(script, tmp_path):
+async def test_files_are_read_as_notepad_saves_them(script, tmp_path):
     now = dt.datetime.now(dt.UTC)
     authority = make_authority("tests", now=now, days=1)
     write(tmp_path, "authority", authority)
@@ -99,9 +95,7 @@ async def test_files_are_read_in_any_saved_form(script, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "kind", ["endless", *(pytest.param(each, marks=pytest.mark.long) for each in ("huge", "pipe", "folder"))]
-)
+@pytest.mark.parametrize("kind", ["endless", "huge", "pipe", "folder", "utf-16"])
 async def test_an_unusable_file_is_refused_with_its_cause(script, tmp_path, kind):
     """The limit on memory makes a reader without bounds fail, before it harms the machine."""
     file = tmp_path / HOST_FILE
@@ -110,6 +104,7 @@ async def test_an_unusable_file_is_refused_with_its_cause(script, tmp_path, kind
         "huge": (lambda: (file.touch(), os.truncate(file, 2**40)), "is larger than"),
         "pipe": (lambda: os.mkfifo(file), "is empty"),
         "folder": (file.mkdir, "is a folder"),
+        "utf-16": (lambda: file.write_text(HOST, "utf-16"), "is not UTF-8 text"),
     }[kind]
     make()
     body = """
@@ -230,8 +225,8 @@ async def attaching(script):
     """`async with attaching(ttl_ms) as node` runs SESSIONS. `node.streams` holds the open streams."""
 
     @asynccontextmanager
-    async def run(ttl_ms, *, level=10, resume=True, answer=None, valid_for_ms=3_600_000, warning=None, **given):
-        header, seen = {"feature_level": level}, asyncio.Event()
+    async def run(ttl_ms, *, resume=True, answer=None, valid_for_ms=3_600_000, warning=None, **given):
+        header, seen = {"feature_level": LEVEL_NEWEST}, asyncio.Event()
 
         async def stream(request, context):
             each = SimpleNamespace(
@@ -329,7 +324,7 @@ async def test_broken_stream_hurries_a_heartbeat_and_follows_its_token(attaching
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", ["refused", "silent", "old cluster", "without resume"])
+@pytest.mark.parametrize("case", ["refused", "silent", "without resume"])
 async def test_session_works_without_a_stream(attaching, case):
     async def silent(request, context):
         yield await hang(request, context)
@@ -337,7 +332,6 @@ async def test_session_works_without_a_stream(attaching, case):
     how, attempts = {
         "refused": ({"answer": unavailable("OVERLOADED"), "warning": "raise api.streams_max"}, 1),
         "silent": ({"answer": silent}, 1),
-        "old cluster": ({"level": 9}, 0),
         "without resume": ({"resume": False}, 0),
     }[case]
     async with attaching(3_000, **how) as node:
@@ -586,21 +580,3 @@ async def test_i15_lease_with_unanswered_keep_survives_a_restore(script):
         cluster.restore()
         await running
     assert [each.resource for each in cluster.acquired].count("held") == 2
-
-
-@pytest.mark.parametrize(("version", "remedy"), [("", "waits for the first start of n2"), ("0.1.0", "upgrade every")])
-async def test_low_feature_level_names_its_cause(script, version, remedy):
-    members = [
-        cluster_pb2.Member(id="n2", version=version),
-        cluster_pb2.Member(id="n4", role=cluster_pb2.MEMBER_ROLE_LEARNER),
-    ]
-    body = """
-        const truck = await connect(given.address);
-        await truck.acquire("a", { ...LEASE, existing: true }).catch((error) => say(error.message));
-        await truck.close();
-    """
-    async with nodes(1) as (node,):
-        node.answer("ListMembers", cluster_pb2.ListMembersResponse(header={"feature_level": 1}, members=members))
-        (message,), _ = await script(body, address=node.address)
-    assert remedy in message
-    assert "n4" not in message

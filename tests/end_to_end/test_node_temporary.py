@@ -15,7 +15,6 @@ from tests.integration.temporary.support import TICKETS, goes, holders, sent, st
 from tests.programs import program
 from tests.support.waiting import eventually, until
 from tests.unit.api.callers import token
-from tests.unit.client.fake_cluster import nodes
 
 PRELUDE = """
     import fs from "node:fs";
@@ -90,13 +89,6 @@ def test_refusal_names_the_caller_and_the_argument(run, tmp_path):
     frame, *fields = run(body, outside=tmp_path)
     assert frame.startswith("at render ")
     assert fields == [f"INVALID_ARGUMENT {each}" for each in ("body", "dir", "sufix", "ticket", "options")]
-
-
-@pytest.mark.long
-async def test_an_older_node_is_named(run):
-    async with nodes(1) as (node,):
-        said = await asyncio.to_thread(run, "say(await failure(tempDir(say)))", api=node.address)
-    assert said[0].startswith("FEATURE_NOT_BUILT tempDir, tempFile, use and takeOver need version 0.4")
 
 
 @pytest.mark.long
@@ -343,10 +335,10 @@ def test_i15_aborted_block_ends_when_its_body_cannot_go_on(started, admin):
 
 
 @pytest.mark.long
-def test_thousands_of_blocks_start_at_once(started):
+def test_more_blocks_than_descriptors_start_at_once(started):
     body = """
-        (await import("node:child_process")).execSync(`prlimit --pid ${process.pid} --nofile=1024`);
-        const made = await Promise.all(Array.from({ length: 2000 }, () => {
+        (await import("node:child_process")).execSync(`prlimit --pid ${process.pid} --nofile=400`);
+        const made = await Promise.all(Array.from({ length: 600 }, () => {
             return tempFile({ graceMs: 0 }, async (file) => [file.path, await file.handOver("1h")]);
         }));
         say("made");

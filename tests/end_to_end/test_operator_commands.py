@@ -178,26 +178,32 @@ def attempt(operator, command):
         operator.run(f"garbagetruck member remove {command.arguments[0].replace('$1', '1')}")
 
 
+@pytest.fixture(scope="module")
+def passed():
+    """The commands that need no second try, because many stand on several pages."""
+    return set()
+
+
 @pytest.mark.parametrize("page", PAGES)
-def test_no_command_of_a_page_is_refused(operator, page):
+def test_no_command_of_a_page_is_refused(operator, passed, page):
     for line in (each for block in blocks(page) for each in block.commands if not advised.in_script(each)):
         assert re.match(rf"\(?(?:until |while )?(?:{ON_A_MACHINE}|{IN_THE_SHELL}) ", line), f"what runs {line}?"
-    for command in dict.fromkeys(advised.on_page(page)):
-        attempt(operator, command)
+    for command in advised.on_page(page):
+        if command not in passed:
+            attempt(operator, command)
+            passed.add(command)
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "resource import garbage.jsonl --ttl 7d --holder exports",
-        "cleanup list --for 2h",
-        "cleanup list --since soon",
-        "trash list --root",
-    ],
-)
-def test_wrong_command_is_noticed(tmp_path, line):
-    with production(tmp_path) as site, pytest.raises((AssertionError, typer.TyperException)):
-        attempt(Operator(site, None), *advised.in_script(f"garbagetruck {line}"))
+def test_wrong_command_is_noticed(tmp_path):
+    with production(tmp_path) as site:
+        for line in (
+            "cleanup list --for 2h",
+            "cleanup list --since soon",
+            "trash list --root",
+            "resource import garbage.jsonl --ttl 7d --holder exports",  # last, because the node remembers its refusal
+        ):
+            with pytest.raises((AssertionError, typer.TyperException)):
+                attempt(Operator(site, None), *advised.in_script(f"garbagetruck {line}"))
 
 
 # -- Remedies, in their situations -------------------------------------------------------------------------------------

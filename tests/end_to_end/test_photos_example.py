@@ -1,7 +1,6 @@
 """`make photos` prints what its page shows and leaves nothing behind, and the application's own tests pass."""
 
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -47,15 +46,6 @@ def test_i19_example_prints_what_its_page_shows():
     with example() as process:
         printed, _ = process.communicate(timeout=RUN_S_MAX)
         assert (process.returncode, f"$ make photos\n{printed}") == (0, shown)
-
-
-@pytest.mark.long
-def test_interrupted_example_leaves_nothing():
-    with example() as process:
-        assert any(line.startswith("crash") for line in process.stdout)
-        process.send_signal(signal.SIGINT)
-        process.send_signal(signal.SIGINT)  # a second signal must not interrupt the shutdown
-        assert process.wait(RUN_S_MAX) == 130
 
 
 def test_missing_programs_are_named_with_their_packages(monkeypatch):

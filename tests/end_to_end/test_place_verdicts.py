@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.references import PHOTOS, create_database, postgres_server
 from tests.support.waiting import until
 
@@ -23,7 +23,7 @@ def site(tmp_path_factory):
         database = asyncio.run(create_database(server, {"photos": declaration}))
         handlers = top / "handlers.toml"
         handlers.write_text(database.handler_toml(top))
-        with LocalCluster(top / "cluster", nodes=1, environ=STEADY, handlers=handlers, storage=top / "kept") as cluster:
+        with LocalCluster(top / "cluster", nodes=1, handlers=handlers, storage=top / "kept") as cluster:
             photos.mkdir()
             line = Line(cluster)
             line("namespace set default --grace-min 0s")

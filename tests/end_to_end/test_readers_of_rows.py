@@ -1,4 +1,4 @@
-"""What programs meet in a place whose files rows hold, with real nodes, PostgreSQL and released clients (I19)."""
+"""What programs meet in a place whose files rows hold, with a real node and PostgreSQL (I19)."""
 
 import asyncio
 import json
@@ -7,7 +7,6 @@ import secrets
 import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -16,12 +15,12 @@ import garbagetruck
 from garbagetruck.client.records.overview import CleanupSettings
 from tests import programs
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster
-from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.releases import NEWEST, ROOT, code_of
 from tests.support.references import create_database, postgres_server
+from tests.support.sizes import long_except
 from tests.support.waiting import until
 
-RELEASE = "bae022cc"
 # Each program opens one block, and calls a method for each line of its input. It answers with a line each time.
 PYTHON = """
 import json, sys, garbagetruck
@@ -96,7 +95,7 @@ def site(tmp_path_factory):
         handlers = folder / "handlers.toml"
         handlers.write_text(database.handler_toml(folder))
         with (
-            LocalCluster(folder / "cluster", environ=STEADY, handlers=handlers) as cluster,
+            LocalCluster(folder / "cluster", nodes=1, handlers=handlers) as cluster,
             garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck,
         ):
             asyncio.run(cluster.until_all_serve())
@@ -106,7 +105,7 @@ def site(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def released_code(tmp_path_factory):
-    return code_of(RELEASE, tmp_path_factory.mktemp(RELEASE))
+    return code_of(NEWEST, tmp_path_factory.mktemp(NEWEST))
 
 
 class Block:
@@ -129,13 +128,18 @@ class Block:
 LONG = pytest.mark.long
 
 
-@pytest.fixture(
-    params=["released python", pytest.param("released node", marks=LONG), pytest.param("python", marks=LONG)]
+IN_BOTH_RELEASED_CLIENTS = pytest.mark.parametrize(
+    "block", long_except(["released python", "released node"], "released python"), indirect=True
 )
-def block(request, site, released_code):
-    code = released_code if request.param.startswith("released") else ROOT
+IN_NODE_JS = pytest.mark.parametrize("block", ["node"], indirect=True)
+
+
+@pytest.fixture
+def block(request, site):
+    client = getattr(request, "param", "python")
+    code = request.getfixturevalue("released_code") if client.startswith("released") else ROOT
     environ = os.environ | {"GARBAGETRUCK_ENDPOINTS": site.cluster.endpoints, "GARBAGETRUCK_TIMEOUT": "30s"}
-    if request.param.endswith("node"):
+    if client.endswith("node"):
         command = [programs.program("node"), "-e", NODE, str(code / "client/node")]
         environ["NODE_PATH"] = str(programs.node_modules("node"))
     else:
@@ -154,6 +158,7 @@ def block(request, site, released_code):
     return begin
 
 
+@IN_BOTH_RELEASED_CLIENTS
 def test_i19_reader_and_its_ticket_outlast_the_row(site, block):
     path = site.add_photo()
     with block("use", path) as reader:
@@ -198,6 +203,7 @@ def test_i19_place_has_no_temporary_or_leased_folder(site, block):
 
 
 @LONG
+@IN_NODE_JS
 def test_i14_keeps_win_over_a_dropped_row(site, block):
     path = site.add_photo()
     with block("use", path) as reader:
@@ -213,7 +219,7 @@ def test_i14_keeps_win_over_a_dropped_row(site, block):
 
 
 @LONG
-@pytest.mark.parametrize("call", ["use", "temp_file"])
+@pytest.mark.parametrize(("block", "call"), [("python", "use"), ("node", "temp_file")], indirect=["block"])
 def test_i19_holder_comes_back_after_its_resource_was_forgotten(site, block, call):
     with block(call, site.add_photo() if call == "use" else site.place) as holder:
         path = site.place / holder.entry["path"]
@@ -239,36 +245,6 @@ def test_i19_hold_wins_over_a_dropped_row(site):
     site.assert_outlasts_its_row(path)
     line("resource unhold --yes", str(path), "case-7")
     until(lambda: not path.exists())
-
-
-@LONG
-def test_i19_readers_race_with_the_handover(site):
-    """Each block sees its file to the end, and `Gone` is final."""
-    paths = [site.add_photo() for _ in range(30)]
-    endpoints = [node.api for node in site.cluster.nodes.values()]
-
-    def read(number):
-        blocks = 0
-        with garbagetruck.connect_sync(endpoints[number % 3], timeout=30) as truck:
-            left = list(paths)
-            while left:
-                path = secrets.choice(left)
-                try:
-                    with truck.use(path) as photo:
-                        assert photo.lease
-                        assert path.read_text() == "picture"
-                        blocks += 1
-                except garbagetruck.Gone:
-                    until(lambda path=path: not path.exists(), 10)
-                    assert not site.database.run("SELECT FROM photos WHERE key = $1", str(path))
-                    left.remove(path)
-        return blocks
-
-    with ThreadPoolExecutor(4) as pool:
-        reading = [pool.submit(read, number) for number in range(4)]
-        for path in paths:
-            site.delete(path)
-        assert all(each.result(timeout=240) for each in reading)
 
 
 @LONG

@@ -1,4 +1,4 @@
-"""`status --safe-to-stop` predicts whether a real node comes back. Each case is tried with a restart."""
+"""`status --safe-to-stop` predicts whether a real node comes back. One case of each symptom is tried with a restart."""
 
 import asyncio
 import datetime as dt
@@ -18,7 +18,7 @@ from garbagetruck.cluster.access.issuing import (
     make_node,
 )
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.certificates import pem_of, redated
 from tests.support.waiting import eventually, until
 
@@ -105,7 +105,7 @@ def change_ca_of_one_node(site):
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("secured"), spare=3, environ=STEADY) as cluster:
+    with LocalCluster(tmp_path_factory.mktemp("secured"), spare=3) as cluster:
         asyncio.run(cluster.until_all_serve())
         site = Site(cluster)
         cluster.kill_supervisor()
@@ -120,47 +120,58 @@ def secured(tmp_path_factory):
 def site(secured):
     secured.until_safe()
     paths = (*secured.cluster.folder.glob("n3-*"), secured.n3.config, secured.n3.data_dir / "node.json")
+    pid = secured.n3.pid
     saved = {path: path.read_bytes() for path in paths}
     yield secured
     for path, content in saved.items():
         path.write_bytes(content)
-    secured.restart()
+    if secured.n3.pid != pid:
+        secured.restart()
 
 
-EXITS = ""
-ALONE = "no_majority"
 FAULTS = {
-    "expired node": (lambda site: site.put("node", expired(node_certificate(NODES_CA), NODES_CA)), "tls renew", ALONE),
-    "expired CA": (lambda site: site.put("ca", expired(NODES_CA, NODES_CA)), "has expired", ALONE),
-    "other node": (lambda site: site.put("node", node_certificate(NODES_CA, "n2")), "is not valid for", ALONE),
-    "unknown CA": (change_ca_of_one_node, "is not trusted by n1", ALONE),
-    "lost key": (lambda site: site.file("node.key").unlink(), "raft.tls_key", EXITS),
-    "bad API key": (lambda site: site.file("api.key").write_text("?"), "api_tls.key", EXITS),
+    "expired node": (lambda site: site.put("node", expired(node_certificate(NODES_CA), NODES_CA)), "tls renew"),
+    "expired CA": (lambda site: site.put("ca", expired(NODES_CA, NODES_CA)), "has expired"),
+    "other node": (lambda site: site.put("node", node_certificate(NODES_CA, "n2")), "is not valid for"),
+    "unknown CA": (change_ca_of_one_node, "is not trusted by n1"),
+    "lost key": (lambda site: site.file("node.key").unlink(), "raft.tls_key"),
+    "bad API key": (lambda site: site.file("api.key").write_text("?"), "api_tls.key"),
     "expired API": (
         lambda site: site.put("api", expired(make_api(API_CA, ["localhost"], **VALID), API_CA)),
         "api_tls.certificate",
-        "api_tls_not_taken",
     ),
-    "swapped clients' CA": (lambda site: site.put("clients", OTHER_CA), "keep the old CA", EXITS),
-    "shared CA": (lambda site: site.file("ca.pem").write_bytes(pem_of(NODES_CA, API_CA)), "pass for a node", EXITS),
-    "grants": (lambda site: site.file("grants").write_text("["), "access.grants", "grants_not_taken"),
-    "typo": (lambda site: site.configure("raft", hartbeat="1s"), "did you mean", EXITS),
-    "handler": (lambda site: site.configure("handlers", more={"kind": "http"}), "handlers.more", EXITS),
-    "secret": (lambda site: site.file("secret").unlink(), "n3-secret", EXITS),
-    "identity": (lambda site: (site.n3.data_dir / "node.json").unlink(), "node.json", EXITS),
-    "level": (lambda site: site.configure("node", feature_level=6), "node.feature_level", EXITS),
+    "swapped clients' CA": (lambda site: site.put("clients", OTHER_CA), "keep the old CA"),
+    "shared CA": (lambda site: site.file("ca.pem").write_bytes(pem_of(NODES_CA, API_CA)), "pass for a node"),
+    "grants": (lambda site: site.file("grants").write_text("["), "access.grants"),
+    "typo": (lambda site: site.configure("raft", hartbeat="1s"), "did you mean"),
+    "handler": (lambda site: site.configure("handlers", more={"kind": "http"}), "handlers.more"),
+    "secret": (lambda site: site.file("secret").unlink(), "n3-secret"),
+    "identity": (lambda site: (site.n3.data_dir / "node.json").unlink(), "node.json"),
+    "level": (lambda site: site.configure("node", feature_level=13), "node.feature_level"),
 }
-"""(what goes wrong, a part of the verdict, what the restarted node logs)"""
+"""(what goes wrong, a part of the verdict)"""
+
+
+def cause_fault(site, name):
+    fault, cause = FAULTS[name]
+    fault(site)
+    until(lambda: cause in site.verdict().partition(REFUSAL)[2], period_s=0.5)
 
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_node_knows_that_it_could_not_come_back(site, name):
-    fault, cause, symptom = FAULTS[name]
-    fault(site)
-    until(lambda: cause in site.verdict().partition(REFUSAL)[2], period_s=0.5)
+    cause_fault(site, name)
     site.line("status --safe-to-stop", exits=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "event"), [("unknown CA", "no_majority"), ("grants", "grants_not_taken"), ("level", "")]
+)
+def test_restart_proves_the_verdict_right(site, name, event):
+    """Without an event, the node exits."""
+    cause_fault(site, name)
     site.restart()
-    until(lambda: site.has_logged(symptom) if symptom else not site.n3.alive, period_s=0.5)
+    until(lambda: site.has_logged(event) if event else not site.n3.alive, period_s=0.5)
 
 
 def test_renewing_in_place_makes_it_safe_again(site):

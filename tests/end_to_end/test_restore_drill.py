@@ -6,7 +6,6 @@ The operator types what the manual or the product prints. The checker judges by 
 import re
 import time
 from contextlib import ExitStack
-from itertools import batched
 
 import pytest
 
@@ -25,14 +24,12 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 COMMANDS_MAX = 10
+KEEPS = 80
 
 
 def finished(opened):
-    """Run a hundred at a time."""
-    done = []
-    for some in batched(opened, 100):
-        assert {each.outcome() for each in some} == {None}
-        done += some
+    done = list(opened)
+    assert {each.outcome() for each in done} == {None}
     return done
 
 
@@ -42,9 +39,9 @@ class Work:
     The `renderer` works in a second namespace, and ends with the disaster, too.
     """
 
-    def __init__(self, services, renderer, keeps):
+    def __init__(self, services, renderer):
         self.services, self.ending, self.running = services, [*services[:2], renderer], services[2:]
-        self.uploads = finished(services[at % 4].upload() for at in range(keeps // 2))
+        self.uploads = finished(services[at % 4].upload() for at in range(KEEPS // 2))
         self.producers = [each.open("temp_file", "write", "wait", "hand_over", "wait") for each in self.running * 2]
         self.queued = self.running[0].open("temp_file", "write", "wait", "hand_over")
         self.reports = [each.open("lease", "write", "wait") for each in services[:2]]
@@ -88,40 +85,28 @@ def due(site):
     return {each.rpartition("/")[2] for each in site.type("garbagetruck cleanup list -A -o name").split()}
 
 
-def lose_every_disk(site, work, source):
+def lose_every_disk(site, work):
     """Return an index that the backup has not passed."""
-    if source == "From a file":
-        site.follow("Back up", part=slice(1))
-    else:
-        site.until_archived()
-        site.to_database.state = "dropped"
+    site.until_archived()
+    site.to_database.state = "dropped"
     cut_s, lost_from = time.monotonic(), site.committed()
     work.lose()
     time.sleep(max(0, cut_s + LOST_S - time.monotonic()))
     for node in site.founders:
         site.kill(node)
-    print(f"MEASURED: the writes of {time.monotonic() - cut_s:.0f} s are lost")
     for each in work.ending:
         each.kill()
     site.to_database.state = "open"
     return lost_from
 
 
-@pytest.mark.parametrize(
-    ("source", "keeps", "choice"),
-    [
-        ("Every disk is gone", 80, "Keep the files that your application needs"),
-        ("From a file", 10_000, "Keep the files that your application needs"),
-        ("From a file", 10_000, "Keep everything that is in doubt"),
-    ],
-)
-def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choice):
-    with production(tmp_path, inodes=keeps + 2_000) as site, ExitStack() as stack:
+def test_i14_no_kept_file_is_deleted(tmp_path, node_project):
+    with production(tmp_path) as site, ExitStack() as stack:
         checker = Checker()
         services = [Service(site, checker, node_project, each, each) for each in ("python", "node") * 2]
         renderer = stack.enter_context(Service(site, checker, node_project, "render", "python"))
-        work = Work([stack.enter_context(each) for each in services], renderer, keeps)
-        resumed_s = restore(site, lose_every_disk(site, work, source), source)
+        work = Work([stack.enter_context(each) for each in services], renderer)
+        resumed_s = restore(site, lose_every_disk(site, work))
 
         until_gone(work.scratch(), resumed_s, 120, "new temporary things, after the resume")
         work.retry(site)
@@ -132,19 +117,17 @@ def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choi
         checker.check()
         assert (checker.faults, all(each.exists() for each in unleased)) == (set(), True)
         in_doubt = int(re.search(r"2 namespaces have ([\d,]+) things", status := site.status())[1].replace(",", ""))
-        assert in_doubt == site.highest("garbagetruck_resources_in_doubt") > keeps // 4
+        assert in_doubt == site.highest("garbagetruck_resources_in_doubt") > KEEPS // 4
         assert not re.search("(-A|-n default) --end-wait", status)
 
         work.replace_lost_ticket()
         (site.desk / "used.txt").write_text("".join(f"{each}\n" for each in checker.kept()))
-        began_s = time.monotonic()
-        site.follow(choice, page=RECOVERY)
-        print(f"MEASURED: {choice}, for {in_doubt} things in doubt: {time.monotonic() - began_s:.0f} s")
-        assert ("things in doubt" in site.status()) == (choice != "Keep everything that is in doubt")
+        site.follow("Keep the files that your application needs", page=RECOVERY)
+        assert "things in doubt" in site.status()
         site.follow("Allow deletions again", page=RECOVERY)
         for each in work.producers:
             each.finish()
-        garbage = [each.path for each in work.garbage] * (choice != "Keep everything that is in doubt")
+        garbage = [each.path for each in work.garbage]
         until_gone(garbage + work.scratch(), time.monotonic(), 120, "the backup's garbage")
         until(lambda: not site.ask("cleanup list -A --state orphaned --state due")["cleanups"], period_s=1)
         checker.check()

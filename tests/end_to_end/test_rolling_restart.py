@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 import garbagetruck
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.waiting import eventually
 
 
@@ -20,7 +20,7 @@ async def make_garbage(cluster):
 
 @pytest.mark.long
 async def test_nothing_warns_once_a_restarted_node_is_ready(tmp_path):
-    with LocalCluster(tmp_path / "cluster", storage=tmp_path / "copies", environ=STEADY) as cluster:
+    with LocalCluster(tmp_path / "cluster", storage=tmp_path / "copies") as cluster:
 
         def times_ready():
             return sum(line["event"] == "ready" for each in cluster.nodes for line in cluster.log_of(each))

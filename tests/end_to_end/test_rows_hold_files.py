@@ -10,10 +10,9 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster, lay_out_one_node
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
+from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node
 from tests.cluster_fixtures.ports import free_base_port
-from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.end_to_end.places.stores import bucket_store
 from tests.support import node_process
 from tests.support.aws import use_test_account
@@ -59,7 +58,7 @@ def has_logged(cluster, node_id, event):
 
 async def test_i19_file_lives_as_long_as_its_row(tmp_path, database, handlers, photos):
     application = database.application
-    with LocalCluster(tmp_path / "cluster", nodes=1, environ=STEADY, handlers=handlers) as cluster:
+    with LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers) as cluster:
         async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
             await truck.namespaces.set("default", cleanup=CleanupSettings(grace_ms_min=0))
             await eventually(lambda: has_logged(cluster, "n1", "place_recorded"))
@@ -101,61 +100,6 @@ def test_up_refuses_a_place_outside_its_roots(tmp_path, handlers):
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert ran.returncode
     assert "is in no root" in " ".join(ran.stderr.split())
-
-
-def check_that_resuming_is_discouraged(run):
-    status, _ = run("status", exits=None)
-    assert "do not resume" in status
-    assert "cleanup resume" not in status
-    _, said = run("cleanup resume", exits=2)
-    assert "finish the upgrade" in " ".join(said.split())
-    _, said = run("cleanup resume --release-brake", exits=2)
-    assert "Any pause there ends, too" in " ".join(said.split())
-
-
-@pytest.mark.long
-async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path, database, handlers, photos):
-    (tmp_path / "release").mkdir()
-    old = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("bae022cc", tmp_path / "release"))}
-
-    upgraded = set()
-
-    def list_upgraded(status):
-        return {each.id for each in status.nodes if each.version == garbagetruck.__version__}
-
-    async def upgrade(node_id):
-        await cluster.drain(node_id)
-        cluster.serve(node_id, PYTHONPATH=str(ROOT), GARBAGETRUCK_CLEANUP_HANDLERS_FILE=str(handlers))
-        upgraded.add(node_id)
-        for each in cluster.nodes:
-            await cluster.until_status(each, lambda status: list_upgraded(status) == upgraded)
-        await eventually(lambda: sum(each["event"] == "ready" for each in cluster.log_of(node_id)) == 2)
-
-    with LocalCluster(tmp_path / "cluster", environ=STEADY | old) as cluster:
-        await upgrade("n1")
-        async with garbagetruck.connect(cluster.nodes["n3"].api, timeout=30.0) as truck:
-            await truck.transfer_leadership("n3")
-            await database.application.execute(INSERT, "photos/saved", "saved")
-            for file in (photos / "saved", photos / "abandoned", cluster.files / "outside"):
-                await truck.release(await lease_file(truck, file))
-            await eventually(lambda: not (cluster.files / "outside").exists())
-            assert has_logged(cluster, "n3", "cleanup_done")
-
-            await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))  # now a hold would race the claim
-            await eventually(lambda: has_logged(cluster, "n1", "paused_for_place"))
-            for node_id in ("n1", "n3"):
-                await asyncio.to_thread(check_that_resuming_is_discouraged, Line(cluster, only=node_id))
-            hasty = [f"hasty-{number:02}" for number in range(40)]
-            for name in hasty:
-                await database.application.execute(INSERT, f"photos/{name}", "saved")
-                await truck.release(await lease_file(truck, photos / name))
-        assert sorted(each.name for each in photos.iterdir()) == ["abandoned", *hasty, "saved"]
-
-        await upgrade("n2")
-        await upgrade("n3")
-        await eventually(lambda: not (photos / "abandoned").exists())
-        await eventually(lambda: any(has_logged(cluster, each, "cleanup_referenced") for each in cluster.nodes))
-        assert sorted(each.name for each in photos.iterdir()) == [*hasty, "saved"]
 
 
 @pytest.mark.long

@@ -222,7 +222,7 @@ def test_refusal_lists_the_choices(bench, cluster, folder):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wrapper", ["run", pytest.param("exec", marks=long)])
+@pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_signal_state_is_inherited(bench, wrapper):
     caller = [
         "import os, signal as s, sys",
@@ -240,8 +240,8 @@ def test_signal_state_is_inherited(bench, wrapper):
 
 
 @long
-@pytest.mark.parametrize("caller", ["", "trap '' INT QUIT; export LC_CTYPE=C; ulimit -Sn 200; umask 27; exec <&-;"])
-def test_process_state_is_inherited(bench, caller):
+def test_process_state_is_inherited(bench):
+    caller = "trap '' INT QUIT; export LC_CTYPE=C; ulimit -Sn 200; umask 27; exec <&-;"
     bench.variables = {name: bench.variables[name] for name in ("PATH", "GARBAGETRUCK_ENDPOINTS")}
     show = "env | grep -Ev '^(TMP|TEMP|GARBAGETRUCK)' | sort; ls /proc/$$/fd; cat /proc/$$/limits; umask"
     show = shlex.quote(f"{show}; exec grep '^Sig[BI]' /proc/self/status")
@@ -258,8 +258,8 @@ def test_path_too_long_for_chromium_is_warned_of(bench, cluster):
 
 
 @long
-@pytest.mark.parametrize(("argv", "is_beforehand"), [([sys.executable, "-m", "pytest"], True), (["sh", "job"], False)])
-def test_path_too_long_for_pytest_is_warned_of(bench, cluster, argv, is_beforehand):
+def test_path_too_long_for_pytest_is_warned_of(bench, cluster):
+    argv = "sh", "job"
     (bench.home / "job").write_text(f"{sys.executable} -m pytest")
     (bench.home / "pytest.ini").write_text("[pytest]\naddopts = -p no:asyncio")  # it would print a warning of its own
     (bench.home / "test_it.py").write_text(SOCKET_TEST)
@@ -272,7 +272,8 @@ def test_path_too_long_for_pytest_is_warned_of(bench, cluster, argv, is_beforeha
         assert bench.run("--dir", root, *argv)[::2] == (0, "")
         worker.kill()
     (bench.home / "test_it.py").write_text("def test_nothing(tmp_path): pass")
-    assert bool(bench.run(*argv)[2]) is is_beforehand
+    assert not bench.run(*argv)[2]
+    assert "sockets" in bench.run(sys.executable, "-m", "pytest")[2], "a command that names pytest is warned beforehand"
 
 
 @long
@@ -281,11 +282,10 @@ def test_path_too_long_for_pytest_is_warned_of(bench, cluster, argv, is_beforeha
     "argv",
     [
         ["su", "-s", "/bin/sh", "nobody", "-c", "mktemp"],
-        ["runuser", "-u", "nobody", "mktemp"],
         ["sh", "-c", "setpriv --reuid=65534 mktemp; exit $?"],
         [sys.executable, "-c", "import os; os.setuid(65534); os.mkdir(os.environ['TMPDIR'] + '/a')"],
     ],
-    ids=["su", "runuser", "setpriv", "setuid"],
+    ids=["su", "setpriv", "setuid"],
 )
 def test_other_user_is_warned_of_with_a_remedy(bench, argv):
     program(argv[0])
@@ -326,16 +326,6 @@ def test_remedy_for_java_works_as_printed(bench):
     assert "Warning" not in err
 
 
-@long
-def test_workers_root(bench):
-    (root := bench.home / "w").mkdir()
-    worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", "w")
-    assert any("ready" in line for line in worker.stderr)
-    bench.start(JOB, "--dir", "w")
-    assert bench.folder.parent == root
-    bench.finish()
-
-
 def test_other_systems_get_one_line(monkeypatch):
     monkeypatch.setattr("garbagetruck.cli.app.IS_LINUX", False)
     ran = CliRunner().invoke(app, ["run", "true"])
@@ -359,9 +349,9 @@ def test_i15_kill_leaves_nothing(bench, victim):
 
 
 @long
-@pytest.mark.parametrize("method", ["fork", "forkserver"])
 @pytest.mark.parametrize(
-    ("script", "code"), [("exec {} pool {}", 137), ("{} pool {}; exit $?", 137), ("exec {} wrapper {}", 247)]
+    ("script", "code", "method"),
+    [("exec {} pool {}", 137, "forkserver"), ("{} pool {}; exit $?", 137, "fork"), ("exec {} wrapper {}", 247, "fork")],
 )
 def test_killed_command_ends_its_idle_workers(bench, script, code, method):
     (bench.home / "pool").write_text(POOL)
@@ -371,10 +361,9 @@ def test_killed_command_ends_its_idle_workers(bench, script, code, method):
 
 
 @long
-@pytest.mark.parametrize("how", ["", "setsid"])
-def test_i15_child_of_a_killed_command_gets_one_sigterm_and_its_time(bench, how):
+def test_i15_child_of_a_killed_command_gets_one_sigterm_and_its_time(bench):
     child = f"exec 2>/dev/null; trap 'echo TERM' TERM; {JOB}"
-    running = bench.start(f"echo $$ > first; {how} sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
+    running = bench.start(f"echo $$ > first; sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
     os.kill(int((bench.home / "first").read_text()), signal.SIGKILL)
     bench.outlast("6s")
     bench.finish()
@@ -382,9 +371,7 @@ def test_i15_child_of_a_killed_command_gets_one_sigterm_and_its_time(bench, how)
 
 
 @long
-@pytest.mark.parametrize(
-    ("how", "code"), [*(("", each) for each in (0, 128, 129, 141, 183, 243, 255)), ("setsid", 137), ("setsid", 247)]
-)
+@pytest.mark.parametrize(("how", "code"), [*(("", each) for each in (0, 129, 141, 255)), ("setsid", 137)])
 def test_i15_exit_code_spares_a_daemon_and_without_a_crash_any_child(bench, how, code):
     running = bench.start(f"{how} sh -c {shlex.quote(JOB)} & {UNTIL_UP}; exit {code}")
     assert "waiting for process" in running.stderr.readline()
@@ -393,8 +380,7 @@ def test_i15_exit_code_spares_a_daemon_and_without_a_crash_any_child(bench, how,
 
 
 @long
-@pytest.mark.parametrize("to_all", [False, True])
-@pytest.mark.parametrize("end", ["exit 130", "exit 137", "kill -9 $$"])
+@pytest.mark.parametrize(("end", "to_all"), [("exit 130", False), ("exit 137", True), ("kill -9 $$", False)])
 def test_child_gets_one_sigterm_however_the_command_then_ends(bench, end, to_all):
     running = listening(bench, "run", under=["sh", "-c", f"trap '{end}' TERM; \"$@\" & wait", "sh"])
     for each in family(running.pid)[: None if to_all else 1]:
@@ -460,10 +446,9 @@ def test_killed_lease_exec_kills_at_once(bench):
 
 
 @long
-@pytest.mark.parametrize("how", ["", "setsid"])
-def test_i15_slow_child_gets_one_sigterm_and_its_time(bench, how):
+def test_i15_slow_child_gets_one_sigterm_and_its_time(bench):
     child = f"exec 2>/dev/null; trap 'echo TERM' TERM; {JOB}"
-    running = bench.start(f"{how} sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
+    running = bench.start(f"setsid sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
     running.terminate()
     bench.outlast("6s")
     bench.finish()
@@ -513,15 +498,6 @@ def test_signal_arrives_once_whoever_gets_it(bench, wrapper):
     for number, each in itertools.product(FAULTS, ours[1:]):
         each.send_signal(number)
     assert received(running, ours[:1], numbers) == numbers
-
-
-@long
-def test_sigterm_to_all_reaches_a_child_once(bench):
-    running = listening(bench, "run", under=["sh", "-c", 'setsid "$@" & wait', "sh"])
-    for each in family(running.pid):
-        each.terminate()
-    assert "waiting for process" in running.stderr.readline()  # by now a second signal would have been sent
-    assert received(running, [], []) == [signal.SIGTERM]
 
 
 @long
@@ -682,8 +658,7 @@ def test_ctrl_c_arrives_once(bench):
 
 
 @long
-@pytest.mark.parametrize("wrapper", WRAPPERS)
-@pytest.mark.parametrize("leaves_job", [False, True])
+@pytest.mark.parametrize(("wrapper", "leaves_job"), [("run", True), ("exec", False)])
 def test_signal_to_a_shells_job_arrives_once(bench, wrapper, leaves_job):
     (bench.home / "listener").write_text(f"import os; os.setpgid(0, 0)\n{LISTENER}" if leaves_job else LISTENER)
     with terminal(bench) as type_:

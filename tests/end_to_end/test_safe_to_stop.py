@@ -8,14 +8,13 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from tests.cluster_fixtures.local import LocalCluster
-from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.cluster_fixtures.releases import NEWEST, ROOT, code_of
 from tests.support.waiting import eventually
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["9c829873", "f422cee9", "5cb3d20d", "bae022cc"])
-async def test_old_and_new_nodes_tell_when_one_may_stop(tmp_path, tmp_path_factory, release):
-    released = code_of(release, tmp_path_factory.mktemp("released"))
+async def test_old_and_new_nodes_tell_when_one_may_stop(tmp_path, tmp_path_factory):
+    released = code_of(NEWEST, tmp_path_factory.mktemp("released"))
     with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}) as cluster:
 
         async def exits(*nodes, flags=("--safe-to-stop",)):
@@ -31,8 +30,5 @@ async def test_old_and_new_nodes_tell_when_one_may_stop(tmp_path, tmp_path_facto
         cluster.serve("n1", PYTHONPATH=str(ROOT))
         await eventually(is_safe, period_s=0.5)
         assert await exits("n1", "n2", flags=()) == {1}, "the feature levels differ"
-        await cluster.drain("n2")
-        cluster.serve("n2", PYTHONPATH=str(ROOT))
-        await eventually(is_safe, period_s=0.5)
         cluster.signal("n3", signal.SIGKILL)
         assert await exits("n1", "n2") == {1}

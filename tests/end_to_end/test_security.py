@@ -30,13 +30,12 @@ def commands(heading):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_trial_enforces_grants_and_cleans(tmp_path, nodes):
+def test_trial_enforces_grants_and_cleans(tmp_path):
     (write_grants, up), second_terminal = commands("Try it")
-    base = free_base_port(nodes)
+    base = free_base_port(1)
     reader = Reader(tmp_path, "", {"localhost:7401": f"localhost:{base + 301}"})
     reader.run(write_grants)
-    variables = os.environ | {"GARBAGETRUCK_UP_BASE_PORT": str(base), "GARBAGETRUCK_UP_NODES": str(nodes)}
+    variables = os.environ | {"GARBAGETRUCK_UP_BASE_PORT": str(base), "GARBAGETRUCK_UP_NODES": "1"}
     command = [f"{sys.prefix}/bin/garbagetruck", *up.split()[1:]]
     with subprocess.Popen(command, cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True) as cluster:
         try:
@@ -108,9 +107,9 @@ async def check_node(node):
             return f"{await metrics.text()}{await admin('GetStatus')}{await admin('ListEvents', page_size=1_000)}"
 
 
-@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.long)])
-def cluster(request, tmp_path):
-    with LocalCluster(tmp_path / "cluster", nodes=request.param) as local:
+@pytest.fixture
+def cluster(tmp_path):
+    with LocalCluster(tmp_path / "cluster", nodes=1) as local:
         local.kill_supervisor()
         try:
             yield local

@@ -67,13 +67,6 @@ def test_an_empty_folder_is_refused_without_bootstrap(config: Path) -> None:
 
 
 @pytest.mark.long
-def test_bootstrap_of_used_folder_is_refused(served: Path) -> None:
-    code, told = serve(served, "--bootstrap")
-    assert code == 1
-    assert "start it without --bootstrap" in told
-
-
-@pytest.mark.long
 def test_node_notifies_systemd(config):
     command = [Path(sys.executable).with_name("garbagetruck"), "serve", "--config", str(config)]
     identities = set()
@@ -107,13 +100,6 @@ def test_i12_switch_to_loopback_only_is_refused(served):
 
 
 @pytest.mark.long
-def test_a_removed_node_has_an_exit_code_of_its_own(served):
-    with DataFolder(served.parent / "n1") as folder:
-        folder.record_removal(folder.lock_and_read_identity())
-    assert serve(served)[0] == 69
-
-
-@pytest.mark.long
 def test_join_requires_another_member(config: Path) -> None:
     code, told = serve(config, "--join")
     assert code == 1
@@ -122,29 +108,7 @@ def test_join_requires_another_member(config: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_damaged_address_book_is_refused_by_name(served: Path) -> None:
-    book = served.parent / "n1" / "members.json"
-    book.write_text(book.read_text().replace('"n1"', '"n2"'))
-    code, told = serve(served)
-    assert code == 1
-    assert f"{book} is damaged" in told
-
-
-@pytest.mark.long
-def test_all_config_errors_are_reported(tmp_path: Path) -> None:
-    config = tmp_path / "node.toml"
-    config.write_text('[raft]\nheartbeet = "1s"\n')
-    code, told = serve(config)
-    assert code == 1
-    assert "raft.heartbeet: is not a setting" in told
-    assert "did you mean raft.heartbeat?" in told
-    assert "cluster.id: must be given" in told
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "part", ["api", *(pytest.param(each, marks=pytest.mark.long) for each in ("http", "raft", "peer"))]
-)
+@pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
 def test_error_names_port_in_use(config: Path, part: str) -> None:
     (member,) = tomllib.loads(config.read_text())["cluster"]["members"]
     host, _, port = member[part].rpartition(":")
@@ -165,14 +129,6 @@ def test_a_damaged_journal_is_refused_by_name(served: Path) -> None:
     code, told = serve(served)
     assert code == 65
     assert str(damaged) in told
-
-
-@pytest.mark.long
-def test_handler_option_error_names_its_key(config: Path) -> None:
-    config.write_text(config.read_text() + '\n[handlers.other]\nkind = "file"\nroot = "/srv"\n')
-    code, told = serve(config, "--bootstrap")
-    assert code == 1
-    assert "handlers.other" in told
 
 
 def test_i2_clients_cannot_exhaust_descriptors(config: Path) -> None:

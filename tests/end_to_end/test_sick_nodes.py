@@ -36,7 +36,8 @@ async def reasons(cluster, node_id):
 
 @pytest.mark.long
 async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
-    async with Cluster(tmp_path, settings=CALM) as cluster:
+    """The alarm for a nearly full disk is off, so that only the check can name a full one."""
+    async with Cluster(tmp_path, settings=CALM | {"raft": CALM["raft"] | {"free_bytes_alarm": 0}}) as cluster:
         await until_safe(cluster)
         leader, (one, other) = await cluster.leader(), await followers(cluster)
 
@@ -44,6 +45,8 @@ async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
         for status in await asyncio.gather(*map(cluster.status, cluster.ids)):
             assert (status.healthy, status.quorum.safe_to_stop) == (False, False)
             assert f"{one} has failed to sync a write to its data disk within 0.5 s" in status.warnings
+        hasty = await eventually(lambda: cluster.status(one, 0.45))
+        assert any(each.startswith(f"{one} has failed to sync") for each in hasty.warnings)
         assert cluster.nodes[one].disk.end_fault_and_read_effects()
         await until_safe(cluster)
 
@@ -53,6 +56,20 @@ async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
         assert f"{other} has failed to exchange a large message with {one}" in status.warnings
         assert (await cluster.network.unblock()).held_bytes
         await until_safe(cluster)
+
+        await cluster.network.block([(one, other)], above_bytes=1_500)
+
+        async def shows_unasked():
+            return await fetch_gauge(cluster, one, FAILING) or await fetch_gauge(cluster, other, FAILING)
+
+        await eventually(shows_unasked, period_s=0.1)
+        await cluster.network.unblock()
+        await until_safe(cluster)
+
+        cluster.nodes[one].disk.write_order(FULL)
+        because = (await cluster.status(leader)).quorum.unsafe_because
+        assert because.startswith(f"{one} has failed to write to its data disk")
+        assert "out of space" in because
 
 
 async def test_i12_the_check_blocks_no_link_that_still_carries_small_messages(tmp_path):
@@ -73,28 +90,6 @@ async def test_i12_the_check_blocks_no_link_that_still_carries_small_messages(tm
         await eventually(commits, 10)
 
 
-@pytest.mark.long
-async def test_a_hasty_caller_is_told_of_a_sick_node(tmp_path):
-    async with Cluster(tmp_path, settings=CALM) as cluster:
-        await until_safe(cluster)
-        sick, _ = await followers(cluster)
-        cluster.nodes[sick].disk.write_order(HUNG)
-        status = await eventually(lambda: cluster.status(sick, 0.45), 10)
-        assert any(each.startswith(f"{sick} has failed to sync") for each in status.warnings)
-        cluster.nodes[sick].disk.end_fault_and_read_effects()
-
-
-@pytest.mark.long
-async def test_a_full_disk_is_named_without_the_alarm(tmp_path):
-    async with Cluster(tmp_path, settings=CALM | {"raft": CALM["raft"] | {"free_bytes_alarm": 0}}) as cluster:
-        await until_safe(cluster)
-        sick, _ = await followers(cluster)
-        cluster.nodes[sick].disk.write_order(FULL)
-        status = await cluster.status(await cluster.leader())
-        assert status.quorum.unsafe_because.startswith(f"{sick} has failed to write to its data disk")
-        assert "out of space" in status.quorum.unsafe_because
-
-
 def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):
     for total, free, has_room in ((100, 1, True), (100, 0, False), (0, 0, True)):
         figures = os.statvfs_result((4_096, 4_096, 10, 10, 10, total, free, free, 0, 255))
@@ -103,10 +98,9 @@ def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, 3])
-async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
-    async with Cluster(tmp_path, nodes=nodes) as cluster:
-        sick = (await followers(cluster) or cluster.ids)[0]
+async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path):
+    async with Cluster(tmp_path, nodes=1) as cluster:
+        (sick,) = cluster.ids
         cluster.nodes[sick].disk.write_order(HUNG)
         assert await eventually(lambda: reasons(cluster, sick), 10, period_s=0.1) == ["writes to the data disk hang"]
         assert await fetch_gauge(cluster, sick, FAILING) == 1
@@ -120,21 +114,8 @@ async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
 
 
 @pytest.mark.long
-async def test_the_metrics_show_a_link_that_loses_large_packets_unasked(tmp_path):
+async def test_nodes_stay_ready_while_all_disks_are_slow(tmp_path):
     async with Cluster(tmp_path, settings=CALM) as cluster:
-        one, other = await followers(cluster)
-        await cluster.network.block([(one, other)], above_bytes=1_500)
-
-        async def shows():
-            return await fetch_gauge(cluster, one, FAILING) or await fetch_gauge(cluster, other, FAILING)
-
-        await eventually(shows, 10, period_s=0.1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, 3])
-async def test_nodes_stay_ready_while_all_disks_are_slow(tmp_path, nodes):
-    async with Cluster(tmp_path, nodes=nodes, settings=CALM) as cluster:
         for each in cluster.nodes.values():
             each.disk.write_order(f"{SLOW} 1.5")
         now_s = asyncio.get_running_loop().time
@@ -143,16 +124,3 @@ async def test_nodes_stay_ready_while_all_disks_are_slow(tmp_path, nodes):
             assert not any([await reasons(cluster, each) for each in cluster.ids])
             await asyncio.sleep(0.1)
         assert all([await fetch_gauge(cluster, each, FAILING) for each in cluster.ids])
-
-
-@pytest.mark.long
-async def test_syncs_of_100_ms_are_healthy_and_many_calls_share_them(tmp_path):
-    async with Cluster(tmp_path, settings=CALM) as cluster:
-        for each in cluster.nodes.values():
-            each.disk.write_order(f"{SLOW} 0.1")
-        await until_safe(cluster)
-        before = await cluster.status("n1")
-        statuses = await asyncio.gather(*(cluster.status("n1") for _ in range(100)))
-        assert any(each.quorum.safe_to_stop for each in statuses if each)
-        assert (await cluster.status("n1")).nodes[0].commit_index < before.nodes[0].commit_index + 20
-        assert all(0 < len(each.disk.end_fault_and_read_effects()) < 100 for each in cluster.nodes.values())

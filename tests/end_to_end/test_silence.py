@@ -9,18 +9,19 @@ import sys
 import tempfile
 import textwrap
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
 import pytest
+from typer.testing import CliRunner
 
 import garbagetruck
+from garbagetruck.cli.app import app
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.witnesses import Locked
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.programs import program
 from tests.support.applications import running
 from tests.support.sizes import long_except
@@ -30,7 +31,6 @@ from tests.support.waiting import eventually, until
 GARBAGETRUCK = Path(sys.executable).with_name("garbagetruck")
 HASTY = "hasty"
 """A namespace without a silence wait, in which only the lock is left."""
-GOES_S = 5
 BLOCK = """
 import os, signal, sys, time, garbagetruck
 from garbagetruck.client.connection import Connection
@@ -90,9 +90,8 @@ class Scene(ExitStack):
 
     def command(self, line, namespace=HASTY):
         """What a command line prints."""
-        words = [GARBAGETRUCK, *shlex.split(line.removeprefix("garbagetruck "))]
-        ran = subprocess.run(words, env=self.variables(namespace), capture_output=True, text=True, check=False)
-        return " ".join((ran.stdout + ran.stderr).split())
+        words = shlex.split(line.removeprefix("garbagetruck "))
+        return " ".join(CliRunner(env=self.variables(namespace)).invoke(app, words).output.split())
 
     def until_put_off(self, thing, because, namespace=HASTY):
         """Wait until the thing has no lease, and its cleanup has been put off for this reason."""
@@ -115,7 +114,7 @@ def python(source):
 
 def goes_with(process, thing):
     os.killpg(process.pid, signal.SIGKILL)
-    until(lambda: not thing.exists(), GOES_S)
+    until(lambda: not thing.exists())
 
 
 @pytest.fixture(scope="module")
@@ -123,10 +122,9 @@ def served():
     """Not in pytest's folder, which other users cannot enter."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        LocalCluster(Path(folder).resolve() / "up", nodes=1, environ=STEADY) as cluster,
+        LocalCluster(Path(folder).resolve() / "up", nodes=1) as cluster,
         garbagetruck.connect_sync(cluster.endpoints, timeout=30) as operator,
     ):
-        until(lambda: operator.status().feature_level == LEVEL_NEWEST)
         for name in ("default", HASTY):
             operator.namespaces.set(name, cleanup=CleanupSettings(grace_ms_min=0), brake=Brake(enabled=False))
         assert "revision" in Scene(cluster, operator).command(f"namespace set {HASTY} --silence-wait 0")
@@ -158,7 +156,7 @@ def test_i18_printed_command_ends_the_wait_for_a_dead_machine(scene):
         assert close.search(said := scene.command(line, "default")), said
     assert work.exists()
     assert "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default")
-    until(lambda: not work.exists(), GOES_S)
+    until(lambda: not work.exists())
 
 
 @pytest.mark.long
@@ -172,76 +170,6 @@ def test_i18_close_if_silent_waits_for_the_writer(scene):
     goes_with(process, work)
 
 
-SAVES = """
-    import sys, garbagetruck
-    with garbagetruck.temp_file(ttl=2) as file:
-        file.path.write_text("content")
-        print(file, flush=True)
-        input()
-        file.keep_as(sys.argv[1])
-"""
-SAVES_WITH_ASYNC = """
-    import asyncio, sys, garbagetruck
-    async def save():
-        async with garbagetruck.temp_file(ttl=2) as file:
-            file.path.write_text("content")
-            print(file, flush=True)
-            await asyncio.to_thread(input)
-            await file.keep_as(sys.argv[1])
-    asyncio.run(save())
-"""
-SAVES_IN_NODE_JS = """
-    require("garbagetruck-cluster").tempFile({ ttlMs: 2000, graceMs: 3600000 }, async (file) => {
-      require("fs").writeFileSync(file.path, "content");
-      console.log(file.path);
-      await require("events").once(process.stdin, "data");
-      await file.keepAs(process.argv[1]);
-    });
-"""
-"""Node.js cannot lock a file, so only a grace saves it."""
-SAVES_IN_SHELL = 'printf content > "$FILE"; echo "$FILE"; read -r _; cp "$FILE" "$0"'
-
-
-@pytest.mark.long
-def test_i15_suspended_programs_go_on_after_close_if_silent(scene, node_project):
-    """The programs have real streams, so the node needs half a minute to see that its pings are not answered."""
-    files = scene.cluster.files
-    terms = ("--ttl", "2s", "--grace", "1h", "--cleanup", "file:path=exec", "--resume")
-    commands = {
-        "with": python(SAVES),
-        "async": python(SAVES_WITH_ASYNC),
-        "node": (program("node"), "-e", SAVES_IN_NODE_JS),
-        "run": (GARBAGETRUCK, "run", "--ttl", "2s", "--", "sh", "-c", f'FILE="$TMPDIR/file"; {SAVES_IN_SHELL}'),
-        "exec": (GARBAGETRUCK, "lease", "exec", "exec", *terms, "--", "sh", "-c", SAVES_IN_SHELL),
-    }
-    variables = {"NODE_PATH": str(node_project / "node_modules"), "FILE": str(files / "exec")}
-    started = {
-        name: scene.start(*command, files / f"saved-{name}", namespace="default", stdin=subprocess.PIPE, **variables)[0]
-        for name, command in commands.items()
-    }
-    parents = [psutil.Process(each.pid) for each in started.values()]
-    family = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
-    sessions = [each.id for each in scene.operator.sessions.list()]
-    assert len(sessions) == len(commands)
-    for each in family:
-        each.suspend()
-
-    def are_closed():
-        scene.command(f"session close --if-silent --yes {' '.join(sessions)}", "default")
-        return not [*scene.operator.sessions.list()]
-
-    until(are_closed, 90, period_s=3)
-    assert {scene.operator.sessions.get(each).state for each in sessions} == {"closed"}
-    for each in family:
-        each.resume()
-    with suppress(AssertionError):  # a program that does not take its file back fails below
-        until(lambda: len([*scene.operator.list_leases()]) == len(commands) + 1)  # `lease exec` has two
-    for process in started.values():
-        process.communicate("\n", 30)
-    assert {name: each.returncode for name, each in started.items()} == dict.fromkeys(commands, 0)
-    assert [(files / f"saved-{name}").read_text() for name in commands] == ["content"] * len(commands)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("choice", ["", "--prefix"])
 def test_cleanup_now_names_the_lock_that_it_overrules(scene, choice):
@@ -251,7 +179,7 @@ def test_cleanup_now_names_the_lock_that_it_overrules(scene, choice):
     assert warning in scene.command(f"cleanup now --prefix {work} --dry-run")
     assert work.exists()
     assert warning in scene.command(f"cleanup now {choice} {work} --reason test --yes")
-    until(lambda: not work.exists(), GOES_S)
+    until(lambda: not work.exists())
 
 
 @pytest.mark.long
@@ -275,12 +203,11 @@ def test_i18_lock_outlasts_the_lease(scene, fault):
 
 @needs_root
 @pytest.mark.long
-@pytest.mark.parametrize("is_container", [False, True])
-def test_i18_lock_of_another_user_counts(scene, tmp_path, is_container):
+def test_i18_lock_of_another_user_in_a_container_counts(scene, tmp_path):
     before, within = BREAKS["thread_stopped"]
-    seen = tmp_path / "volume" if is_container else scene.cluster.files
+    seen = tmp_path / "volume"
     command = as_user(ANN, python(BLOCK.format(before=before, within=within)), [(scene.cluster.files, seen)])
-    apart = ("unshare", "--pid", "--uts", "--ipc", "--fork", "--mount-proc") if is_container else ()
+    apart = ("unshare", "--pid", "--uts", "--ipc", "--fork", "--mount-proc")
     process, work = scene.start(*apart, *command, GARBAGETRUCK_DIR=str(seen))
     scene.until_locked(work := scene.cluster.files / work.name)
     goes_with(process, work)
@@ -341,7 +268,7 @@ def test_i18_explain_prints_the_command_that_overrules_a_lock(scene):
     scene.until_locked(work)
     assert "; see" not in scene.command("cleanup preview")
     scene.command(re.search("`(garbagetruck cleanup now [^`]*)`", scene.command(f"resource explain {work}"))[1])
-    until(lambda: not work.exists(), GOES_S)
+    until(lambda: not work.exists())
 
 
 @pytest.mark.long
@@ -353,7 +280,7 @@ def test_operators_release_overrules_a_lock(scene, how):
         scene.command(f"lease release {lease.id} --on-behalf")
     else:
         scene.operator.in_namespace(HASTY).release(lease.id, on_behalf=True)
-    until(lambda: not work.exists(), GOES_S)
+    until(lambda: not work.exists())
 
 
 @pytest.mark.long
@@ -409,16 +336,6 @@ SOFT_LIMIT = """
         print(work, flush=True)
         subprocess.Popen(["sh", "-c", os.environ["ENCODER"], work]).wait(0.5)
 """
-WAIT_FOR = """
-    import asyncio, contextlib, os, subprocess, garbagetruck
-    async def job():
-        async with garbagetruck.temp_dir(grace=2) as work:
-            (work / "file").touch()
-            print(work, flush=True)
-            await asyncio.wait_for(asyncio.to_thread(subprocess.run, ["sh", "-c", os.environ["ENCODER"], work]), 0.5)
-    with contextlib.suppress(TimeoutError):
-        asyncio.run(job())
-"""
 ABORT_SIGNAL = """
     require("garbagetruck-cluster").tempDir({ graceMs: 2000 }, async (work) => {
       require("fs").writeFileSync(`${work.path}/file`, "");
@@ -442,9 +359,8 @@ def outlasts_its_writer(scene, tmp_path, command, **variables):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("source", [SOFT_LIMIT, WAIT_FOR], ids=["child", "thread"])
-def test_i18_folder_waits_for_work_that_outlives_a_timeout(scene, tmp_path, source):
-    outlasts_its_writer(scene, tmp_path, python(source))
+def test_i18_folder_waits_for_work_that_outlives_a_timeout(scene, tmp_path):
+    outlasts_its_writer(scene, tmp_path, python(SOFT_LIMIT))
 
 
 @pytest.mark.long

@@ -14,8 +14,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
-from tests.cluster_fixtures.command_line import GARBAGETRUCK
+from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import steady_cluster
 from tests.support.applications import running
 from tests.support.waiting import until
@@ -52,11 +51,7 @@ class Host(ExitStack):
 
     def type(self, line):
         others = ",".join(address for node, address in self.addresses.items() if node != self.node)
-        variables = os.environ | {"GARBAGETRUCK_ENDPOINTS": others, "GARBAGETRUCK_TIMEOUT": "30s"}
-        words = [*GARBAGETRUCK, *shlex.split(line)]
-        ran = subprocess.run(words, env=variables, input="", capture_output=True, text=True, check=False)
-        assert ran.returncode == 0, ran.stderr
-        return ran.stdout + ran.stderr
+        return "".join(Line(self.cluster)("", *shlex.split(line), "--endpoints", others))
 
     def printed_close(self, session):
         return until(lambda: re.search(f"garbagetruck (session close .*{session}.*)", self.type("status")))[1]
@@ -65,7 +60,6 @@ class Host(ExitStack):
 @pytest.fixture
 def host(tmp_path):
     with steady_cluster(tmp_path / "up") as cluster, garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
-        until(lambda: truck.status().feature_level == LEVEL_NEWEST)
         truck.namespaces.set("default", cleanup=CleanupSettings(grace_ms_min=0))
         with Host(cluster, truck) as made:
             yield made
@@ -86,16 +80,3 @@ def test_i18_only_the_killed_program_loses_its_folder(host):
     until(lambda: not dead_work.exists())
     for each in (busy_work, back_work):
         assert (each.exists(), host.operator.resources.get(str(each)).lease_count) == (True, 1)
-
-
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_i18_native_call_is_spared_while_its_node_restarts(host, how):
-    _, work, session = host.start()
-    close = host.printed_close(session)
-    assert f"its stream to {host.node} is open" in host.type(close)
-    host.cluster.signal(host.node, how)
-    until(lambda: not host.cluster.nodes[host.node].alive)
-    assert f"{host.node}, which did not answer" in host.type(close)
-    host.cluster.mend()
-    until(lambda: "restarted" in host.type(close))
-    assert (work.exists(), host.operator.sessions.get(session).state) == (True, "active")

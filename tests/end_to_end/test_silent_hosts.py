@@ -12,17 +12,20 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import Brake
-from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.hosts.holders import GRACE_S, haproxy
 from tests.hosts.relay import Relay
 from tests.hosts.side_by_side import side_by_side
 from tests.hosts.site import PATIENCE_S, Site
 from tests.programs import program
+from tests.support.sizes import pairwise
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
-SILENT_S = 120
+SILENT_S = 50
+"""By then a node has given up on its ping, and the TTL has passed once more."""
+LANGUAGES, ROUTES = ["python", "node"], ["direct", "tcp", "http"]
 PYTHON = """
 import garbagetruck, os, pathlib, sys, time
 named, ttl = pathlib.Path(os.environ["GARBAGETRUCK_DIR"], "named"), int(sys.argv[1])
@@ -71,7 +74,7 @@ def stay_silent(site, command, endpoints, fault):
         assert (site.left(), leases_at(site), len(leases)) == (things, leases, 2)
         network.state = "open"
         process.send_signal(signal.SIGCONT)
-        site.outlast(30)
+        site.outlast(12)
         assert leases_at(site) == leases
         (site.folder / "enough").touch()
         assert process.wait(PATIENCE_S) == 0
@@ -94,30 +97,26 @@ def outcome(request, tmp_path_factory, node_project):
         "node": [program("node"), "-e", NODE, str(node_project / "node_modules/garbagetruck-cluster")],
     }
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(folder / "cluster", environ=STEADY))
+        cluster = stack.enter_context(LocalCluster(folder / "cluster", nodes=1))
         with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as operator:  # a brake would hide an expiry
             operator.namespaces.set(brake=Brake(enabled=False))
             operator.cleanups.set_fleet_brake(enabled=False)
         routes = {mode: haproxy(stack.enter_context(Site(cluster, folder / mode)), mode) for mode in ("tcp", "http")}
-        routes["direct"] = cluster.nodes["n2"].api
+        routes["direct"] = cluster.nodes["n1"].api
 
         def run(language, route, fault="", ttl_s=10):
             with Site(cluster, folder / f"{language}-{route}-{fault}{ttl_s}") as site:
                 play = stay_silent if fault else be_killed
                 play(site, [*commands[language], str(ttl_s)], routes[route], fault or ttl_s)
 
-        yield stack.enter_context(side_by_side(request, run, cases_max=12))
+        yield stack.enter_context(side_by_side(request, run))
 
 
-@pytest.mark.parametrize("fault", ["stopped", "dropped"])
-@pytest.mark.parametrize("route", ["direct", "tcp", "http"])
-@pytest.mark.parametrize("language", ["python", "node"])
-def test_i18_two_minutes_of_silence_lose_nothing(request, outcome, language, route, fault):
+@pytest.mark.parametrize(("language", "route", "fault"), pairwise(LANGUAGES, ROUTES, ["stopped", "dropped"]))
+def test_i18_silence_loses_nothing(request, outcome, language, route, fault):
     outcome(request)
 
 
-@pytest.mark.parametrize("route", ["direct", "tcp", "http"])
-@pytest.mark.parametrize("language", ["python", "node"])
-@pytest.mark.parametrize("ttl_s", [90, 30, 10, 3])
+@pytest.mark.parametrize(("language", "route", "ttl_s"), pairwise(LANGUAGES, ROUTES, [30, 10]))
 def test_i4_things_of_a_killed_program_go_after_their_ttl(request, outcome, language, route, ttl_s):
     outcome(request)

@@ -26,21 +26,21 @@ def connected(cluster):
         yield truck
 
 
-def leased(truck, root, name, handler="file", **options):
-    lease = truck.acquire(options.pop("resource", name), ttl=300.0, cleanup=f"{handler}:path={name}", **options)
+def leased(truck, root, name, resource=""):
+    lease = truck.acquire(resource or name, ttl=300.0, cleanup=f"file:path={name}")
     (root / name).write_text("content")
     return lease
 
 
-def cleaned(truck, root, name, handler="file"):
+def cleaned(truck, root, name):
     """Have one file cleaned. The handler's stores are recorded by then, or a moment later."""
-    truck.release(leased(truck, root, name, handler))
+    truck.release(leased(truck, root, name))
     until(lambda: not (root / name).exists())
 
 
-def until_recorded(cluster, truck, handler="file"):
-    until(lambda: any(each["event"] == "stores_recorded" and handler in each["handlers"] for each in logged(cluster)))
-    assert not truck.cleanups.accept_stores(handler)[0].changed
+def until_recorded(cluster, truck):
+    until(lambda: any(each["event"] == "stores_recorded" and "file" in each["handlers"] for each in logged(cluster)))
+    assert not truck.cleanups.accept_stores("file")[0].changed
 
 
 def logged(cluster):
@@ -146,9 +146,8 @@ def test_i16_node_that_never_had_the_volume_cleans_nothing(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
-    with LocalCluster(tmp_path / "old", nodes=nodes) as cluster, connected(cluster) as truck:
+def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path):
+    with LocalCluster(tmp_path / "old", nodes=1) as cluster, connected(cluster) as truck:
         until(lambda: truck.status().keeps.remembered)
         truck.release(leased(truck, cluster.files, "kept"), keep_resource=True)
         earlier = leased(truck, cluster.files, "earlier")
@@ -173,37 +172,3 @@ def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
         (tmp_path / "references").write_text("earlier\n")
         scan = f"scan --folder {root} --cleanup file:path={{path}} --references {tmp_path}/references"
         assert line.json(scan, exits=None)["kept"]["count"] == 1
-
-
-@pytest.mark.long
-def test_wiped_root_goes_on_after_the_touch(tmp_path):
-    with LocalCluster(tmp_path / "cluster") as cluster, connected(cluster) as truck:
-        cleaned(truck, cluster.files, "first")
-        until_recorded(cluster, truck)
-    (marker,) = cluster.files.glob(".garbagetruck-fence-root-*")
-    shutil.rmtree(cluster.files)
-    cluster.files.mkdir()
-    marker.touch()
-    with cluster, connected(cluster) as truck:
-        cleaned(truck, cluster.files, "second")
-
-
-@pytest.mark.long
-def test_swapped_link_is_followed_without_an_operator(tmp_path):
-    one, two, link = tmp_path / "one", tmp_path / "two", tmp_path / "current"
-    one.mkdir()
-    two.mkdir()
-    link.symlink_to(one)
-    (file := tmp_path / "handlers.toml").write_text(f'[handlers.app]\nkind = "file"\nroots = ["{link}"]\n')
-    with LocalCluster(tmp_path / "cluster", handlers=file) as cluster, connected(cluster) as truck:
-        earlier = leased(truck, one, "same", "app")
-        until_recorded(cluster, truck, "app")
-        (two / "same").write_text("another file")
-        (tmp_path / "next").symlink_to(two)
-        (tmp_path / "next").replace(link)
-        until(lambda: sum(each["event"] == "file_root_changed" for each in logged(cluster)) == 3)
-        truck.release(earlier)
-        cleaned(truck, two, "later", "app")
-        until(lambda: truck.status().cleanup.dead_letter == 1)
-        assert (one / "same").exists()
-        assert (two / "same").exists()

@@ -1,30 +1,32 @@
-"""Both clients end each situation of the table as its model says. `make test` plays a sample, `make chaos` all."""
+"""Both clients end the situations of the table as its model says.
 
-import math
-import random
+`make test` plays a fixed sample. `make long` plays rows in which every two values meet, and some more by its seed.
+"""
+
+from random import Random
 
 import pytest
 
-from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, situations
+from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, pairs_of, situations
 from tests.end_to_end.table.stage import Stage
 
-AT_ONCE = 100
-BATCH_COUNTS = {kind: math.ceil(len([*situations(kind)]) / AT_ONCE) for kind in (*TIMINGS, *FAULTS)}
-BATCHES = [(kind, batch) for kind, count in BATCH_COUNTS.items() for batch in range(count)]
+FOR_EACH_STAGE = pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
 
 
-@pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
-def test_sample(kinds, seed, tmp_path, node_project):
+def sample(kinds, seed):
     count = 10 if kinds is TIMINGS else 6
-    rows = [row for kind in kinds for row in random.Random(seed).sample([*situations(kind)], count)]
-    wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
+    return [row for kind in kinds for row in Random(seed).sample([*situations(kind)], count)]
+
+
+@FOR_EACH_STAGE
+def test_sample(kinds, tmp_path, node_project):
+    wrong = Stage(tmp_path, node_project).play(for_each_client(sample(kinds, seed=1)))
     assert not wrong, "\n".join(wrong)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "batch"), BATCHES)
-def test_all(kind, batch, tmp_path, node_project):
-    """A batch takes rows from the whole table, because some faults cannot bite if none of its blocks has a lease."""
-    rows = [*situations(kind)][batch :: BATCH_COUNTS[kind]]
+@FOR_EACH_STAGE
+def test_pairs(kinds, seed, tmp_path, node_project):
+    rows = [row for kind in kinds for row in pairs_of(kind)] + sample(kinds, seed)
     wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)

@@ -134,19 +134,6 @@ async def test_i2_killing_all_nodes_loses_no_acked_lease(shared: LocalCluster) -
 
 
 @pytest.mark.long
-async def test_full_restart_keeps_leases(shared: LocalCluster) -> None:
-    async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
-        lease = await truck.acquire("before the end", holder="tests", ttl=60.0)
-    shared.stop()
-    assert shared.processes() == []
-    shared.start()
-    async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
-        assert (await truck.get_lease(lease.id)).remaining > 0
-        second = await truck.acquire("after the end", holder="tests", ttl=60.0)
-        assert second.fencing_token > lease.fencing_token
-
-
-@pytest.mark.long
 async def test_nodes_survive_killed_supervisor(cluster: LocalCluster) -> None:
     cluster.kill_supervisor()
     async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:

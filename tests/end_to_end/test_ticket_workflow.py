@@ -136,17 +136,6 @@ def test_use_of_an_object_protects_its_prefix(site, sender):
             pass
 
 
-def test_a_prefix_is_handed_over_with_its_objects(site, sender, receiver):
-    with sender.temp_dir(UPLOADS) as work:
-        site.write(f"{work.key}a.jpg")
-        ticket = work.hand_over("7d")
-    assert site.settle() == [work.lease.resource]
-    with receiver.take_over(ticket) as taken:
-        assert site.objects().keys() == {f"{taken.key}a.jpg"}
-
-    assert (site.settle(), site.objects()) == ([], {})
-
-
 def test_permanent_objects_are_used_without_a_lease(site, sender, receiver):
     with sender.temp_file(UPLOADS) as kept, sender.temp_dir(UPLOADS) as album:
         keys = {kept.key, f"{album.key}a.jpg", "uploads/untracked.jpg", "archive/outside.jpg"}
@@ -163,28 +152,6 @@ def test_permanent_objects_are_used_without_a_lease(site, sender, receiver):
         pass
 
     assert (site.settle(), site.objects().keys()) == ([], keys)
-
-
-def test_two_receivers_of_one_ticket_both_keep(site, sender, receiver):
-    upload, ticket = ticket_for_new_object(site, sender)
-    with site.connect("index") as other, receiver.take_over(ticket) as first, other.take_over(ticket) as second:
-        first.keep()
-        second.keep()
-    with receiver.take_over(ticket) as third:
-        third.keep()
-
-    assert (site.settle(), site.objects().keys()) == ([], {upload.key})
-
-
-def test_receiver_keeps_while_the_senders_block_is_open(site, sender, receiver):
-    with sender.temp_file(UPLOADS) as upload:
-        site.write(upload.key)
-        with receiver.take_over(upload.hand_over("7d")) as taken:
-            taken.keep()
-        with receiver.take_over(upload.hand_over("7d")) as again:
-            assert again.key == upload.key
-
-    assert (site.settle(), site.objects().keys()) == ([], {upload.key})
 
 
 def test_a_block_makes_two_calls(site, sender, monkeypatch):

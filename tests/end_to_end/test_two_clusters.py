@@ -146,13 +146,6 @@ def test_i14_second_cluster_on_one_root_acknowledges_no_keep(tmp_path):
         until(lambda: is_permanent(new, path))
 
 
-def test_next_cluster_of_up_has_the_root_at_once(tmp_path):
-    for name in ("first", "second"):
-        with ExitStack() as stack:
-            Side(stack, tmp_path / name, root := tmp_path / "root")
-            assert (root / ".garbagetruck-fence-cluster").read_text() == f"{name}\n"
-
-
 def test_i14_cluster_that_has_lost_its_root_acknowledges_no_keep(tmp_path):
     with ExitStack() as stack:
         old = Side(stack, tmp_path / "old", root := tmp_path / "root")

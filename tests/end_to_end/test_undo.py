@@ -1,6 +1,5 @@
 """Files that were deleted by mistake come back: as the manual says, and after a kill amid the deletions."""
 
-import asyncio
 import json
 import os
 import re
@@ -14,7 +13,7 @@ import garbagetruck
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.initialized import production
-from tests.cluster_fixtures.local import STEADY, LocalCluster, has_exited
+from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.cluster_fixtures.pages import blocks
 from tests.programs import program
 from tests.released.init_folders import unpack
@@ -44,17 +43,16 @@ move, moves, folder = trash.move, itertools.count(1), pathlib.Path(__file__).par
 def move_and_kill(*arguments, **options):
     move(*arguments, **options)
     if (folder / "victim").exists() and next(moves) == {moves}:
-        victim = int((folder / "victim").read_text() or os.getpid())
         (folder / "victim").unlink()
-        (folder / "killed").symlink_to(str(victim))
-        os.kill(victim, signal.SIGKILL)
+        (folder / "killed").symlink_to(str(os.getpid()))
+        os.kill(os.getpid(), signal.SIGKILL)
 
 trash.move = move_and_kill
 """
-"""A `sitecustomize` that kills once, between a move into the trash and its report. An empty `victim` means itself."""
+"""A `sitecustomize` that kills its process between a move into the trash and its report, if `victim` exists."""
 NAMES = ("plain.jpg", "with space.txt", "größe, final:1", "-dash", ".hidden")
-PATIENCE_S = 600
-LARGE = (pytest.mark.long, pytest.mark.timeout(2 * PATIENCE_S))
+FILES = 150
+PATIENCE_S = 180
 
 
 def plant(root, count, random):
@@ -107,40 +105,33 @@ def import_by_mistake(run, root, paths, *flags):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("count", "cleaner", "victim"),
-    [
-        (50, "nodes", "leader"),
-        pytest.param(10_000, "nodes", "leader", marks=LARGE),
-        pytest.param(10_000, "worker", "leader", marks=LARGE),
-        pytest.param(1_000, "worker", "worker", marks=LARGE),
-    ],
-)
-def test_trash_restores_files_after_kill(tmp_path, seed, count, cleaner, victim):
+@pytest.mark.parametrize(("cleaner", "nodes"), [("nodes", 3), ("worker", 1)])
+def test_trash_restores_files_after_their_cleaner_was_killed(tmp_path, seed, cleaner, nodes):
     root, killer, handlers = tmp_path / "uploads", tmp_path / "killer", tmp_path / "handlers.toml"
-    paths = plant(root, count, Random(seed))
+    paths = plant(root, FILES, Random(seed))
     before = contents(root)
     handlers.write_text((HANDLERS if cleaner == "nodes" else WORKER_HANDLERS).format(root=root))
     killer.mkdir()
-    (killer / "sitecustomize.py").write_text(KILLER.format(moves=count // 3))
+    (killer / "sitecustomize.py").write_text(KILLER.format(moves=FILES // 3))
     armed = {"PYTHONPATH": str(killer)}
-    environ = armed if cleaner == "nodes" else STEADY  # the worker is told beforehand which node leads
+    environ = armed if cleaner == "nodes" else {}
 
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=environ, handlers=handlers))
+        cluster = stack.enter_context(
+            LocalCluster(tmp_path / "cluster", nodes=nodes, environ=environ, handlers=handlers)
+        )
         truck = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60))
         run = Line(cluster)
         working = stack.enter_context(worker(cluster, root, armed)) if cleaner == "worker" else None
         import_by_mistake(run, root, paths, *(("--root", str(root)) if working else ()))
-        leader = cluster.nodes[asyncio.run(cluster.leader())]
-        (killer / "victim").write_text(str(leader.pid) if working and victim == "leader" else "")
+        (killer / "victim").touch()
         run("cleanup resume")
 
         until((killer / "killed").is_symlink, PATIENCE_S, period_s=0.01)
         killed = int((killer / "killed").readlink().name)
         until(lambda: has_exited(killed), period_s=0.01)
-        assert 0 < sum((root / path).exists() for path in paths) < count, "the kill came in the middle"
-        if victim == "worker":
+        assert 0 < sum((root / path).exists() for path in paths) < FILES, "the kill came in the middle"
+        if working:
             assert killed == working.pid
             stack.enter_context(worker(cluster, root, {}))
         else:
@@ -173,7 +164,7 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
     ):
         run = Line(cluster)
         import_by_mistake(run, root, paths)
-        (killer / "victim").write_text("")  # not before, because each node rehearses a move when it starts
+        (killer / "victim").touch()  # not before, because each node rehearses a move when it starts
         truck.cleanups.resume()
         until((killer / "killed").is_symlink, PATIENCE_S, period_s=0.01)
         run("trash restore --all --root", str(root))

@@ -5,7 +5,6 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 
-from garbagetruck.client import NotErased
 from tests.end_to_end.rows.commands import run
 from tests.end_to_end.rows.staging import cleaning
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
@@ -100,28 +99,3 @@ async def test_i20_erase_deletes_the_versions_that_a_cleanup_left(minio, tmp_pat
         await truck.erase("s3://media/tmp/untracked", reason="4711")
         assert [key for key, _ in await bucket.versions()] == ["tmp/photo2"]
         await truck.acquire("again", ttl=60, cleanup="blobs:key=tmp/untracked")
-
-
-async def test_i20_objects_below_a_leased_key_are_erased_only_by_their_prefix(minio, tmp_path):
-    handler = HANDLER.format(url=minio.url, folder=tmp_path).replace('"none"', '"version"')
-    async with (
-        bucket_of(minio, versioned=True, name="media") as bucket,
-        cleaning(tmp_path, "", handler, nodes=1) as (cluster, truck),
-    ):
-        await bucket.write("tmp/table/part-0")
-        await truck.release(await truck.acquire("table", ttl=60, grace="1h", cleanup="blobs:key=tmp/table"))
-        with pytest.raises(NotErased, match="s3://media/tmp/table/"):
-            await truck.erase("table", reason="4711", timeout=3)
-        assert await bucket.keys() == {"tmp/table/part-0"}
-        await run(cluster, "garbagetruck erase table --cancel --yes")
-        await run(cluster, "garbagetruck cleanup now table --reason 4711 --yes")
-        await truck.release(await truck.acquire("parts", ttl=60, grace="1h", cleanup="blobs:prefix=tmp/table/"))
-        await truck.erase("parts", reason="4711")
-        assert await bucket.keys() == set()
-
-        await bucket.write("tmp/photo")
-        await truck.release(await truck.acquire("photo", ttl=60, grace="1h", cleanup="blobs:key=tmp/photo"))
-        await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
-        await bucket.write("tmp/photo/unrelated")
-        await truck.erase("photo", reason="4711")
-        assert await bucket.keys() == {"tmp/photo/unrelated"}

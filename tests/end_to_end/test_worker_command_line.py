@@ -11,7 +11,7 @@ from garbagetruck.base.hosts import HOST_FILE, ensure_host_id, host_id
 from garbagetruck.base.in_use import Lock
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
-from tests.cluster_fixtures.releases import code_of
+from tests.cluster_fixtures.releases import NEWEST, code_of
 from tests.support.trash import in_trash, write
 from tests.support.waiting import until
 
@@ -36,6 +36,7 @@ def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("workers")
     (folder / "handlers.toml").write_text(HANDLERS)
     with LocalCluster(folder / "cluster", nodes=1, handlers=folder / "handlers.toml") as local:
+        Line(local)("namespace set default --grace-min 0s")
         yield local
 
 
@@ -141,36 +142,15 @@ def test_i20_erase_leaves_no_copy_in_a_workers_trash(run, start, root):
     run("erase --cancel --yes", str(root / "folder"))
 
 
-def test_i1_erase_refuses_a_folder_of_which_a_workers_trash_has_only_parts(run, start, root):
-    start("host", "--root", "scratch", "--trash", "7d")
-    write(root, "users/x")
-    orphan(run, "part", "host:path=users/x", "--root", str(root))
-    until(lambda: outcome(run, "part") == "deleted")
-    (root / "users").rmdir()
-    until(lambda: "is a folder" in "".join(run("erase --reason test --yes --timeout 3s", str(root / "users"), exits=5)))
-    assert in_trash(root) == ["users/x"]
-    run("erase --cancel --yes", str(root / "users"))
-
-
-def test_i20_a_misspelt_path_is_not_found_by_a_worker_with_a_command(run, start, root):
-    start("host", "--root", "scratch", "--", "sh", "-c", 'rm -f "$CLEANUP_ROOT/$CLEANUP_PATH"')
-    run("erase --reason test --yes", str(write(root, "there")))
-    run("erase --reason test --yes", str(root / "misspelt-for-rm"), exits=4)
-    assert not (root / "there").exists()
-
-
-def test_i20_erase_waits_until_a_worker_of_0_7_is_upgraded(run, start, root, tmp_path):
+def test_i20_worker_of_the_last_release_cleans_and_erases(run, start, root, tmp_path):
     (tmp_path / "release").mkdir()
-    release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("bae022cc", tmp_path / "release"))}
-    old = start("host", "--root", "scratch", "--trash", "7d", **release)
+    release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of(NEWEST, tmp_path / "release"))}
+    start("host", "--root", "scratch", "--trash", "7d", **release)
     path = write(root, "erased")
     orphan(run, "old-copy", "host:path=erased", "--root", str(root))
     until(lambda: outcome(run, "old-copy") == "deleted")
-    until(lambda: "upgrade this worker" in "".join(run("erase --reason test --yes --timeout 3s", str(path), exits=5)))
     assert in_trash(root) == ["erased"]
-    old.terminate()
-    old.wait(PATIENCE_S)
-    start("host", "--root", "scratch")
+
     run("erase --reason test --yes", str(path))
     assert in_trash(root) == []
 

@@ -9,7 +9,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.v1 import cluster_pb2, cluster_pb2_grpc, worker_pb2, worker_pb2_grpc
-from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.local import steady_cluster
 from tests.end_to_end.browser import chromium
 from tests.support.console import MARKUP
 from tests.support.waiting import eventually
@@ -26,21 +26,25 @@ LACKING = {
 }
 
 
-@pytest.fixture
-def local(tmp_path):
-    (tmp_path / "handlers.toml").write_text(HANDLERS)
-    with LocalCluster(tmp_path / "cluster", handlers=tmp_path / "handlers.toml") as started:
+@pytest.fixture(scope="module")
+def handlers(tmp_path_factory):
+    (file := tmp_path_factory.mktemp("monitored") / "handlers.toml").write_text(HANDLERS)
+    return file
+
+
+@pytest.fixture(scope="module")
+def local(handlers):
+    with steady_cluster(handlers.with_name("cluster"), handlers=handlers) as started:
+        with garbagetruck.connect_sync(started.endpoints, timeout=30.0) as truck:
+            for name, more in ("carts", {}), ("scratch", {"host": ABSENT}):
+                cleanup = garbagetruck.Cleanup(name, path="a", **more)
+                truck.release(truck.acquire(name, ttl=60, grace=0, cleanup=cleanup))
         yield started
 
 
 @asynccontextmanager
 async def lacking_workers(local):
     """`carts` has an orphan and no worker. `scratch` has an idle worker, and an orphan on another host."""
-    await local.until_all_serve()
-    async with garbagetruck.connect(local.endpoints, timeout=30.0) as truck:
-        for name, more in ("carts", {}), ("scratch", {"host": ABSENT}):
-            cleanup = garbagetruck.Cleanup(name, path="a", **more)
-            await truck.release(await truck.acquire(name, ttl=60, grace=0, cleanup=cleanup))
     offer = worker_pb2.PollRequest(
         worker_id="w" * 16, handler="scratch", name=MARKUP, concurrency=8, host=PRESENT, machine="m"
     )
@@ -100,14 +104,14 @@ async def test_console_notice_links_to_absent_host(local, tmp_path):
         assert await browser.send("/se/log", type="browser") == []
 
 
-async def test_invalid_handlers_file_shows_in_metrics(local, tmp_path):
+async def test_invalid_handlers_file_shows_in_metrics(local, handlers):
     async def until_all_report(value):
         async def holds():
             return {await local.metric(name, "garbagetruck_handlers_file_invalid") for name in local.nodes} == {value}
 
         await eventually(holds, period_s=0.2)
 
-    (tmp_path / "handlers.toml").write_text("[handlers")
+    handlers.write_text("[handlers")
     await until_all_report(1)
-    (tmp_path / "handlers.toml").write_text(HANDLERS)
+    handlers.write_text(HANDLERS)
     await until_all_report(0)

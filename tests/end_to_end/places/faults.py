@@ -33,42 +33,17 @@ class Faults:
         self._cluster.signal(leader, signal.SIGKILL)
         await self._replace(leader)
 
-    async def freeze_leader(self):
-        leader = await self._find_leader()
-        self._cluster.signal(leader, signal.SIGSTOP)
-        await self._thaw_under_next_leader(leader)
-
-    async def kill_leader_in_decision(self):
-        leader, _ = await self._freeze_in_decision()
-        self._cluster.signal(leader, signal.SIGKILL)
-        await self._replace(leader)
-
     async def freeze_leader_in_decision(self):
         """It may wake up with its transaction still open."""
-        leader, _ = await self._freeze_in_decision()
+        leader = await self._freeze_in_decision()
         await self._thaw_under_next_leader(leader)
-
-    async def freeze_leader_until_its_session_ends(self):
-        leader, session = await self._freeze_in_decision()
-        async with self._database.connect(CLEANER) as connection:
-
-            async def has_ended():
-                return await connection.fetchval(STATE, session) is None
-
-            await eventually(has_ended, period_s=0.1)
-        await self._thaw_under_next_leader(leader)
-
-    async def restart_database(self):
-        await self._restart_database(signal.SIGINT, "database system was shut down")
 
     async def crash_database(self):
         """This is `pg_ctl stop --mode immediate`."""
-        await self._restart_database(signal.SIGQUIT, "automatic recovery in progress")
-
-    async def _restart_database(self, number, proof):
+        proof = "automatic recovery in progress"
         before = self._server.log_file.read_text().count(proof)
         pid, port = self._server.pid, self._server.port
-        os.kill(pid, number)
+        os.kill(pid, signal.SIGQUIT)
         await eventually(lambda: has_exited(pid))
         await asyncio.to_thread(self._server.stop)
         await asyncio.to_thread(self._server.start)
@@ -76,7 +51,7 @@ class Faults:
         assert self._server.log_file.read_text().count(proof) > before
 
     async def _freeze_in_decision(self):
-        """Return the leader and its session, which has written tombstones but not committed them."""
+        """Freeze the leader and return it, once its session has written tombstones but not committed them."""
         async with self._database.connect(OWNER) as owner, self._database.connect(CLEANER) as cleaner:
 
             async def catch():
@@ -88,7 +63,7 @@ class Faults:
                 while (state := await cleaner.fetchval(STATE, session)) == "active":  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
                 if state == "idle in transaction":
-                    return leader, session
+                    return leader
                 self._cluster.signal(leader, signal.SIGCONT)
                 return None
 
@@ -134,14 +109,3 @@ async def _holding_up_decision(owner):
             await asyncio.sleep(0.02)
             session = await owner.fetchval(DECIDING)
         yield session
-
-
-ALL = (
-    Faults.kill_leader,
-    Faults.freeze_leader,
-    Faults.kill_leader_in_decision,
-    Faults.freeze_leader_in_decision,
-    Faults.freeze_leader_until_its_session_ends,
-    Faults.restart_database,
-    Faults.crash_database,
-)

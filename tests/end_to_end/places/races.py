@@ -311,7 +311,6 @@ class Race:
         except asyncpg.ForeignKeyViolationError:
             aim.correct(has_won=False)
             self._endings[REFUSED] += 1
-            self._endings[f"{REFUSED} under {self._isolation}"] += 1
         else:
             self._assert_exists(value, f"a row was just committed under {self._isolation}")
             aim.correct(has_won=True)

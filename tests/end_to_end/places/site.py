@@ -1,4 +1,4 @@
-"""Three nodes, an application's database, and a folder whose files the rows of that database hold."""
+"""A cluster, an application's database, and a folder whose files the rows of that database hold."""
 
 import asyncio
 from contextlib import contextmanager
@@ -47,11 +47,11 @@ class Site:
         asyncio.run(self.cluster.until_all_serve())
 
 
-def plan_site(folder, server, **options):
+def plan_site(folder, server, nodes=3, **options):
     """Create the database and the folder, but start no node. `options` are added to the declaration."""
     handlers = folder / "handlers.toml"
     handlers.write_text("")
-    cluster = LocalCluster(folder / "cluster", environ=RAFT, handlers=handlers)
+    cluster = LocalCluster(folder / "cluster", nodes=nodes, environ=RAFT, handlers=handlers)
     place = cluster.files / PREFIX
     place.mkdir(parents=True)
     declaration = PHOTOS | {"place": str(place), "prefix": PREFIX} | options

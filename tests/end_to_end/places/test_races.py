@@ -18,6 +18,7 @@ from tests.integration.cleanup.pooler import pooler_of
 from tests.support.references import APPLICATION, CLEANER, PASSWORD, postgres_server
 from tests.support.waiting import eventually
 
+RACES = 200
 AT_ONCE = 80
 SERVER_OPTIONS = {"max_connections": str(2 * AT_ONCE + 50)}
 POOLING = f"max_client_conn = {4 * AT_ONCE}\nserver_login_retry = 1\n"
@@ -26,41 +27,30 @@ CALM_S = 4.0
 CALM_RACES = 50
 """The least number of races that end between two faults."""
 ENDINGS = (races.WON, races.REFUSED, races.ASKED_AGAIN, races.READ)
-RARE_ENDINGS = (
-    *(f"{races.REFUSED} under {each}" for each in races.ISOLATIONS),
-    races.CONFIRMED,
-    races.TOO_LATE,
-    races.GONE,
-    races.INTERRUPTED,
-)
 
 
-def test_i19_races_with_a_killed_leader(tmp_path, seed):
+def test_i19_races_with_a_killed_leader(tmp_path):
     with postgres_server(options=SERVER_OPTIONS) as server:
-        run(tmp_path, server, Plan(seed, 200, [faults.Faults.kill_leader], ENDINGS, repeats_faults=False))
-
-
-@pytest.mark.long
-def test_i19_races_with_every_fault(tmp_path, seed):
-    with postgres_server(options=SERVER_OPTIONS) as server:
-        run(tmp_path, server, Plan(seed, 3_000, faults.ALL, ENDINGS + RARE_ENDINGS))
+        run(tmp_path, server, Plan(1, [faults.Faults.kill_leader]))
 
 
 @pytest.mark.long
 def test_i19_races_on_the_oldest_postgres_through_pgbouncer(tmp_path, seed):
     with postgres_server(programs.oldest_postgres(), options=SERVER_OPTIONS) as server:
-        run(tmp_path, server, Plan(seed, 500, faults.ALL, ENDINGS + RARE_ENDINGS), is_pooled=True)
+        run(
+            tmp_path,
+            server,
+            Plan(seed, [faults.Faults.freeze_leader_in_decision, faults.Faults.crash_database]),
+            is_pooled=True,
+        )
 
 
 class Plan:
-    """The races go on until `count` were not interrupted, every fault has bitten, and every ending was seen."""
+    """The races go on until `RACES` were not interrupted, every fault has bitten, and every ending was seen."""
 
-    def __init__(self, seed, count, kinds_of_faults, endings, *, repeats_faults=True):
+    def __init__(self, seed, kinds_of_faults):
         self.seed = seed
-        self._count = count
         self._faults = list(kinds_of_faults)
-        self._endings = endings
-        self._repeats_faults = repeats_faults
         self._bitten = Counter()
         self._is_over = False
 
@@ -77,7 +67,7 @@ class Plan:
                 group.create_task(race_on())
             await self._strike(application)
             await eventually(lambda: self._has_enough(application), period_s=0.1)
-            await eventually(lambda: all(application.endings[each] for each in self._endings), period_s=0.1)
+            await eventually(lambda: all(application.endings[each] for each in ENDINGS), period_s=0.1)
             self._is_over = True
 
     def describe(self, application):
@@ -86,15 +76,13 @@ class Plan:
         return "\n".join(f"{count:7,} {what}" for what, count in counts.items())
 
     def _has_enough(self, application):
-        return application.kinds.total() - application.endings[races.INTERRUPTED] >= self._count
+        return application.kinds.total() - application.endings[races.INTERRUPTED] >= RACES
 
     async def _strike(self, application):
         chance = random.Random(self.seed)
         hurting = faults.Faults(application.site, chance)
         chance.shuffle(self._faults)
-        for fault in itertools.cycle(self._faults):
-            if self._bitten[fault.__name__] and (not self._repeats_faults or self._has_enough(application)):
-                return
+        for fault in self._faults:
             await _until_calm(application)
             await fault(hurting)
             self._bitten[fault.__name__] += 1

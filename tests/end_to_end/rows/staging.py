@@ -17,12 +17,10 @@ from tests.support.waiting import eventually
 
 PASSWORD = "of-a-reader"
 PATIENCE_S = 180
-SETTINGS = {"shared_buffers": "512MB", "max_wal_size": "4GB", "autovacuum": "off"}
-"""Neither a checkpoint nor a vacuum begins in the middle of a measurement."""
 
 
 class Staging:
-    """The database, as the application sees it. Each call connects anew, so the server may restart in between."""
+    """The database, as the application sees it."""
 
     def __init__(self, server, folder):
         self.server = server
@@ -68,18 +66,14 @@ class Staging:
             await connection.execute(f"SELECT FROM staged_rows WHERE job = {job} AND line = {line} FOR SHARE")
             yield
 
-    async def restart(self):
-        await asyncio.to_thread(self.server.stop)
-        await asyncio.to_thread(self.server.start)
-
 
 @asynccontextmanager
-async def staging_database(*, durable=False):
+async def staging_database():
     # Not in pytest's own folder, which is closed to the server's account when tests run as root.
     with tempfile.TemporaryDirectory(prefix="garbagetruck-postgres-") as name:
         folder = Path(name)
         await asyncio.to_thread(folder.chmod, 0o711)
-        with EmbeddedPostgres(folder / "server", programs.postgres(), durable=durable, options=SETTINGS) as server:
+        with EmbeddedPostgres(folder / "server", programs.postgres(), durable=False) as server:
             staging = Staging(server, folder)
             await staging.execute(f"CREATE ROLE cleaner LOGIN PASSWORD '{PASSWORD}'; {staging_recipe.SCHEMA}")
             yield staging
@@ -108,13 +102,13 @@ async def load(truck, staging, job, rows):
     return lease
 
 
-async def until_cleaned(truck, job, period_s=0.05):
+async def until_cleaned(truck, job):
     async def is_cleaned():
         resource = await truck.resources.get(f"imports/{job}")
         assert resource.state is not ResourceState.DEAD_LETTER, resource.last_error
         return resource.state is ResourceState.CLEANED
 
-    await eventually(is_cleaned, PATIENCE_S, period_s=period_s)
+    await eventually(is_cleaned, PATIENCE_S, period_s=0.05)
 
 
 async def history_of(truck, job):

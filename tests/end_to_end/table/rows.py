@@ -1,7 +1,10 @@
 """The situations. A row's steps are counted from 0: entering the block, each call, and leaving it."""
 
+from functools import cache
 from itertools import product
 from typing import NamedTuple
+
+from tests.support.sizes import pairwise
 
 CLIENTS = ("with", "async with", "node")
 ENTRIES = {
@@ -70,6 +73,23 @@ def situations(kind):
             or (kind in {"not_awaited", "in_background"} and sequence[-1:] not in {(), ("remove",)})
         ):
             yield Row(enter, sequence, leave, kind)
+
+
+def pairs_of(kind):
+    """The rows of one fault or timing, from a sample in which every two values of the table meet."""
+    return [row for row in _sample_pairwise(kind in FAULTS) if (row.fault or row.timing) == kind]
+
+
+@cache
+def _sample_pairwise(has_fault):
+    """The columns are the fault or timing, the entry, the two calls, the way to leave, and the fault's step."""
+    rows = {}
+    for kind in FAULTS if has_fault else TIMINGS:
+        for row in situations(kind):
+            first, second = (*row.calls, "", "")[:2]
+            rows[kind, row.enter, first, second, row.leave, row.at] = row
+    columns = [sorted(set(column)) for column in zip(*rows, strict=True)]
+    return [rows[each] for each in pairwise(*columns, allowed=lambda *values: values in rows)]
 
 
 def for_each_client(rows):

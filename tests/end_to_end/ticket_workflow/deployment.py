@@ -1,4 +1,4 @@
-"""MinIO and three nodes with TLS and enforced grants. Each service may lease and clean only below its own prefix."""
+"""MinIO and a node with TLS and enforced grants. Each service may lease and clean only below its own prefix."""
 
 import json
 import os
@@ -13,9 +13,8 @@ import botocore.session
 import tomlkit
 
 import garbagetruck
-from garbagetruck.client import SyncTruck, Tls
+from garbagetruck.client import CleanupSettings, SyncTruck, Tls
 from garbagetruck.cluster.access.grants import new_token, token_proof
-from tests.cluster_fixtures.local import STEADY
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import CREDENTIALS
@@ -88,15 +87,16 @@ class Deployment:
 def deployed(folder):
     with MinioServer(folder / "minio") as minio, closing(_bucket(minio.url)) as s3:
         command = [sys.executable, "-c", "from garbagetruck.cli.main import main; main()", "up", "--tls"]
-        command += ["--data-dir", folder / "cluster", "--base-port", str(free_base_port(3))]
+        command += ["--data-dir", folder / "cluster", "--nodes", "1", "--base-port", str(free_base_port(1))]
         command += ["--grants", _grants(folder), "--handlers", _handlers(folder, minio.url)]
         secrets = {name.upper(): value for name, value in CREDENTIALS.items()}
-        with subprocess.Popen(command, env=os.environ | STEADY | secrets, stdout=subprocess.PIPE, text=True) as up:
+        with subprocess.Popen(command, env=os.environ | secrets, stdout=subprocess.PIPE, text=True) as up:
             try:
                 assert up.stdout.readline().startswith("ready")
                 nodes = json.loads((folder / "cluster/cluster.json").read_text())["nodes"]
                 deployment = Deployment(folder, minio.url, s3, ",".join(each["api_tls"] for each in nodes))
                 with deployment.connect("admin") as deployment.admin:
+                    deployment.admin.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
                     yield deployment
             finally:
                 up.terminate()
