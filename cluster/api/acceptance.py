@@ -34,8 +34,6 @@ class Acceptance:
 async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
     call.check_item_count("handlers", len(request.handlers))
     machine = (await call.read()).machine
-    if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
-        raise errors.from_refusal(refusal)
     members = machine.members()
     statuses = await fetch_all_statuses(call, members)
     records = machine.stores()
@@ -79,7 +77,7 @@ def _require_consent(removals: list[Removal], allowed: Collection[str]) -> None:
             message = (
                 f"this would {'rename' if each.renamed else 'end'} the place {each.location}, which the handler"
                 f" {each.place.handler!r} no longer declares as it was recorded, but the request does not name it; run"
-                " the command again, with version 0.8 or later, which shows the place first"
+                " `handler accept` again, which shows the place first"
             )
             raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "end_places"))
 

@@ -390,20 +390,6 @@ async def record_sign_of_life_for_denied_ids(
             queue_sign_of_life(call, **{field: tuple(ids[position] for position in denied)})
 
 
-def record_sign_of_life_if_certificate_expires(call: Call, field: str, ids: tuple[str, ...]) -> None:
-    """Record that the holder is alive if its certificate will expire before the renewed lease or session does.
-
-    Only clusters that use an older log format (below feature level 7) need this record, because their state does not
-    store when a holder's certificate expires.
-    """
-    machine = call.node.machine
-    left_ms = call.rights.caller.certificate_expires_ms - call.node.access.wall_ms()
-    views = (machine.lease(each, 0) or machine.session(each, 0) for each in ids)
-    if any(each is not None and each.ttl_ms >= left_ms for each in views):
-        with suppress(Overloaded):
-            queue_sign_of_life(call, **{field: ids})
-
-
 # -- AccessService -----------------------------------------------------------------------------------------------------
 
 

@@ -35,7 +35,6 @@ from garbagetruck.cluster.gateway import (
 from garbagetruck.cluster.machine import refusals
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Caller, ClientOperation, WithCaller
 from garbagetruck.cluster.machine.records.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.records.validation import check_operation
@@ -120,7 +119,7 @@ class Backend:
     machine: Machine
     """This node's local state machine, which may lag behind the leader.
 
-    Use it only for hints, and to check which features the cluster supports. Responses must be based on `Call.read`.
+    Use it only for hints. Responses must be based on `Call.read`.
     """
     cleanups: CleanupResolver
     peers: PeerStatus
@@ -135,6 +134,8 @@ class Backend:
     limits: ApiLimits
     has_caught_up: Callable[[], bool] = lambda: True
     """Returns True if `machine` has caught up with the leader at least once since the node started."""
+    reason_not_serving: Callable[[], str] = lambda: ""
+    """Returns why the node serves only `SERVED_BELOW_LEVEL`, or "" once the cluster's feature level is high enough."""
     references: References = field(default_factory=NoReferences)
     access: Access = field(default_factory=Access)
     budget: TurnBudget = field(default_factory=TurnBudget)
@@ -222,11 +223,10 @@ class Call:
         """Return the operation with the expiry time of the caller's client certificate added, if the caller has one.
 
         Once the certificate has expired, the caller cannot even connect, and looks like a program that has died. The
-        state machine needs the expiry time to tell the two cases apart. Nothing is added while the cluster uses an
-        older log format (below feature level 7).
+        state machine needs the expiry time to tell the two cases apart.
         """
         caller = self.rights.caller
-        if not caller.certificate_expires_ms or not self.node.machine.features.callers:
+        if not caller.certificate_expires_ms:
             return operation
         return msgspec.structs.replace(
             operation, caller=Caller(caller.grant.name, expires_unix_ms=caller.certificate_expires_ms)
@@ -339,8 +339,10 @@ class Call:
         header.leader_id = node.leader_id
         header.term = node.term
         header.incarnation = node.incarnation
-        used = self.node.machine.level_used
-        header.feature_level = used if used == LEVEL_NEWEST else self.node.machine.feature_level
+        machine = self.node.machine
+        used = machine.level_used
+        # The first case is only faster: the cluster's level cannot exceed that of this node.
+        header.feature_level = used if used == machine.level else machine.feature_level
         header.applied_index = (view or node).applied_index
         header.clock_ms = (view or node).clock_ms
         if view is not None:

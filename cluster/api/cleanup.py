@@ -124,7 +124,7 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
         OperatorVerdict.RETRY,
         "",
     )
-    outcome = await owners.submit_for_resource(call, call.node.machine.to_compatible_verdict(verdict))
+    outcome = await owners.submit_for_resource(call, verdict)
     return cleanup_pb2.RetryResponse(revision=outcome.revision)
 
 
@@ -137,7 +137,7 @@ async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb
         request.resource,
     )
     verdict = SettleCleanup(*common, OperatorVerdict.DISCARD, request.reason)
-    await owners.submit_for_resource(call, call.node.machine.to_compatible_verdict(verdict))
+    await owners.submit_for_resource(call, verdict)
     return cleanup_pb2.DiscardResponse()
 
 

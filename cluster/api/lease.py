@@ -295,11 +295,10 @@ async def _release_leases(
         operation = replace(
             operation, on_behalf=True, actor=_resolve_revoking_actor_name(call, request, revokes_foreign), reason=reason
         )
-        if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
+        if getattr(request, "acquire_request_ids", ()):
             operation = replace(operation, unanswered=True)
-    elif request.moved_away and call.node.machine.features.moved_things:
-        kept_as = request.kept_as and call.node.machine.features.kept_renames
-        operation = replace(operation, moved_away=True, kept_as=kept_as)
+    elif request.moved_away:
+        operation = replace(operation, moved_away=True, kept_as=request.kept_as)
     unsafe = (
         await _refuse_keeps_in_contested_roots(call, ids)
         if request.keep_resource and places.roots_of_other_clusters(call)
@@ -374,11 +373,11 @@ def _require_operator(call: Call, action: str) -> None:
 
 
 def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
-    """Return True if someone other than the holder is ending the lease, and all nodes are new enough to record that.
+    """Return True if someone other than the holder is ending the lease.
 
     The cleanup must then wait for the lease's deadline, because the holder may still be using the resource.
     """
-    return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.features.releases_on_behalf
+    return on_behalf or (foreign and call.rights.enforced)
 
 
 def _resolve_revoking_actor_name(call: Call, request: object, is_foreign: bool) -> str:
@@ -570,7 +569,6 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
         if request.HasField("root"):
             places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
-    features = call.node.machine.features
     asked = AcquireLease(
         entered_ms=call.entered_ms,
         namespace=call.namespace,
@@ -588,37 +586,13 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
         later=tuple(later),
         unkeep=request.unkeep or request.unkeep_all,
         generation=generation,
-        unkeep_all=request.unkeep_all and features.several_keepers,
-        lost_generation=request.lost_generation if features.comebacks else 0,
-        ticket_id=_derive_ticket_lease_id(call, ticket) if (ticket := request.ticket) else "",
-        is_drawn=request.drawn and (features.scratch_graces or call.node.machine.was_restored_recently),
+        unkeep_all=request.unkeep_all,
+        lost_generation=request.lost_generation,
+        ticket_id=tickets.ticket_to_lease_id(ticket) if (ticket := request.ticket) else "",
+        is_drawn=request.drawn,
     )
     call.check(asked)
-    return call.with_certificate_expiry(asked) if features.generations else _adapt_acquire_to_feature_level(call, asked)
-
-
-def _derive_ticket_lease_id(call: Call, ticket: str) -> str:
-    """Return the id of the ticket's lease, from which the state machine decides whether limits apply to the call.
-
-    Return "" if there is no ticket, or if the cluster's version does not support such exemptions yet.
-    """
-    return tickets.ticket_to_lease_id(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
-
-
-def _adapt_acquire_to_feature_level(call: Call, asked: AcquireLease) -> AcquireLease:
-    """Adapt an acquire to a cluster whose members do not all support its options, as during an upgrade.
-
-    Options that make no difference yet are dropped. Raise `CallError` for an unsupported option that matters.
-    """
-    machine = call.node.machine
-    if not machine.readable_features.remembered_keeps:
-        asked = replace(asked, unkeep=False)  # No keeps are recorded, so there is nothing to unkeep.
-    refusal = machine.check_feature_level((asked,))
-    if refusal is None:
-        return call.with_certificate_expiry(asked)
-    if asked.existing or asked.later or asked.generation:
-        raise errors.from_refusal(refusal)
-    return replace(asked, renewed=False)  # The lease's first renewal will mark it as a heartbeat anyway.
+    return call.with_certificate_expiry(asked)
 
 
 def _acquired_lease_message(
@@ -694,9 +668,10 @@ async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> s
     operation = OpenSession(
         call.entered_ms, call.namespace, request.request_id, call.node.draw_id(), request.holder, request.ttl_ms
     )
-    if call.node.machine.features.comebacks and (request.resumes or access.resumes_expired_session(call, request)):
+    if request.resumes or access.resumes_expired_session(call, request):
         operation = replace(operation, resumes=True)
-    operation = replace(operation, ticket_id=_derive_ticket_lease_id(call, request.ticket))
+    if request.ticket:
+        operation = replace(operation, ticket_id=tickets.ticket_to_lease_id(request.ticket))
     outcome = await call.submit(call.with_certificate_expiry(operation), SessionOpened)
     return session_pb2.OpenSessionResponse(session=session_message(outcome.session))
 
@@ -726,7 +701,7 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
         _require_operator(call, "close a session of this holder")
     on_behalf = _is_revocation(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
-    if on_behalf and call.node.machine.features.causes:
+    if on_behalf:
         operation = replace(operation, actor=_resolve_revoking_actor_name(call, request, foreign))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
@@ -741,8 +716,6 @@ async def close_silent_session(
     actor = call.resolve_actor_name(request.actor)
     operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
     call.check(operation)
-    if refusal := call.node.machine.check_feature_level([operation]):
-        raise errors.from_refusal(refusal)
     heard_ms = await silent_sessions.require_holder_disconnected(call, request.session_id)
     operation = replace(operation, entered_ms=call.entered_ms, if_silent_since_ms=heard_ms)
     outcome = await call.submit(operation, SessionClosed)
@@ -839,8 +812,6 @@ async def _prepare_renewal(call: Call, operation: RenewLeases | RenewSessions, f
     if len(denied) == len(ids):
         return Renewal(None, denied)
     await call.require_namespace()
-    if call.rights.caller.certificate_expires_ms and not call.node.machine.features.callers:
-        access.record_sign_of_life_if_certificate_expires(call, field, ids)
     allowed = replace(operation, **{field: _mask_denied_ids(ids, denied)}) if denied else operation
     return Renewal(call.with_certificate_expiry(allowed), denied)
 

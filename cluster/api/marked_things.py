@@ -1,11 +1,11 @@
-"""Tells programs that a thing is being erased, in the form on which clients of all versions act correctly (I20).
+"""Tells programs that a thing is being erased, in the form on which clients act correctly (I20).
 
 Invariants:
 - Each error says "is being erased", and has the metadata `erasure`.
 - The receiver of a ticket drops its message on GONE. So it gets GONE only once a cancellation cannot save the thing.
 - A block that asks about its own thing never gets GONE, because clients take that for the loss of their lease.
-- A release with `keep_resource` never gets RESOURCE_BEING_CLEANED. The Node.js client of version 0.7 would repeat it
-  for ever, and so would neither end its lease nor let the erasure begin.
+- A release with `keep_resource` never gets RESOURCE_BEING_CLEANED. A client may repeat the call on that error, and
+  would then neither end its lease nor let the erasure begin.
 """
 
 from msgspec.structs import replace

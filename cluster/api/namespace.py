@@ -69,7 +69,7 @@ async def delete_namespace(
 def _namespace_message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     machine = view.machine
     usage = machine.usage(namespace.name)
-    settings = _read_settings(namespace, machine.features.level)
+    settings = _read_settings(namespace)
     return namespace_pb2.Namespace(
         name=namespace.name,
         limits=namespace_pb2.NamespaceLimits(**settings["limits"]),
@@ -102,12 +102,11 @@ def _namespace_message(namespace: Namespace, view: ReadView) -> namespace_pb2.Na
     )
 
 
-def _read_settings(namespace: Namespace, level: int) -> dict[str, dict[str, Any]]:
-    """Return a namespace's settings by section and field, without those that need a higher feature level."""
+def _read_settings(namespace: Namespace) -> dict[str, dict[str, Any]]:
+    """Return a namespace's settings by section and field."""
     settings = {section: asdict(getattr(namespace, section)) for section in SECTIONS}
     for each in APPENDED_SETTINGS:
-        if each.level is None or each.level <= level:
-            settings[each.section][each.field] = getattr(namespace, each.stored_as)
+        settings[each.section][each.field] = getattr(namespace, each.stored_as)
     return settings
 
 

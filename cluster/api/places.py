@@ -24,7 +24,7 @@ from garbagetruck.cluster.api import access, errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
-from garbagetruck.cluster.errors import FeatureNotEnabled, Overloaded
+from garbagetruck.cluster.errors import Overloaded
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.records import (
     ANY_HANDLER,
@@ -437,7 +437,7 @@ async def _fetch_worker_roots(call: Call, host: str, machine: str) -> None:
     is_fresh = host in known and now_s < asked_s + WORKERS_KNOWN_S
     if not HOST_FORM.fullmatch(host) or (is_fresh and (machine in machines or not machines)):
         return
-    with suppress(FeatureNotEnabled, Overloaded):
+    with suppress(Overloaded):
         request = cleanup_pb2.ListHandlersRequest(host=host)
         answer = await call.node.workers.call(request, call.rights.effective_grant, timeout_s=call.timeout_s)
         if len(known) >= HOSTS_KNOWN_MAX:

@@ -101,7 +101,7 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
         request.reason,
     )
     operation = replace(operation, duration_ms=request.duration_ms)
-    if not call.rights.effective_grant.can(OPERATE) and call.node.machine.features.callers:
+    if not call.rights.effective_grant.can(OPERATE):
         # A resource can have only so many holds. Recording the caller stops one caller from using all of them.
         operation = replace(operation, caller=Caller(call.resolve_actor_name()))
     outcome = await place_holds.place_hold(call, operation)
@@ -131,14 +131,11 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
 
 
 async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb2.ForgetResponse:
-    # Older nodes do not know `request.actor`. It is ignored until the upgrade is complete, so that a retry of this
-    # request on such a node builds the same operation.
-    claimed_actor = request.actor if call.node.machine.features.causes else ""
     operation = ForgetResource(
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.resolve_actor_name(claimed_actor),
+        call.resolve_actor_name(request.actor),
         request.resource,
         request.generation,
         request.reason,
@@ -212,7 +209,7 @@ def _describe_unseen_tracking(subject: rows.Subject) -> str:
 
 
 def _add_rows(response: resource_pb2.ExplainResponse, found: Sequence[resource_pb2.FileRows]) -> None:
-    """Add what the database has said, also to the summary, which is all that an older client shows."""
+    """Add what the database has said, also to the summary."""
     response.rows.extend(found)
     response.summary = response.summary.removesuffix(translate.NOBODY_CLEANS)
     is_one_of_several = len(found) > 1 or bool(response.resource.steps)

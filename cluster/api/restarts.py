@@ -24,7 +24,7 @@ def _find_restart_problems(status: NodeStatus, statuses: Mapping[str, NodeStatus
     if len(statuses) > 1:
         yield from _describe_expired_peer_certificates(status, now_ms)
     if status.restart is None:
-        yield from _find_restart_problems_of_old_node(status)
+        yield from _find_restart_problems_without_check(status)
     elif status.restart.problem:
         yield status.restart.problem
     else:
@@ -43,8 +43,8 @@ def _describe_expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iter
             yield f"{name} has expired; renew it (`garbagetruck tls renew`), and {COPY_OVER}"
 
 
-def _find_restart_problems_of_old_node(status: NodeStatus) -> Iterator[str]:
-    """Yield the known restart problems of a node that has not run the restart check, as before version 0.7."""
+def _find_restart_problems_without_check(status: NodeStatus) -> Iterator[str]:
+    """Yield the known restart problems of a node whose restart check has not finished in time."""
     access = status.access
     if access is None:
         return

@@ -4,6 +4,7 @@ Invariants:
 - Any exception in a method reaches the client as a documented error, with details.
 - Only the methods in the table, health checks and reflection are served. Every call except a health check is authorized
   by the method's `Right`.
+- While the cluster's feature level is too low, methods outside `SERVED_BELOW_LEVEL` are refused before that.
 - The health status follows the node's readiness. A drained server refuses all new calls except health checks.
 """
 
@@ -54,7 +55,7 @@ from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
-from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
+from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded, Starting
 from garbagetruck.cluster.gateway import CallObserver
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 
@@ -152,6 +153,21 @@ METHODS: Mapping[str, Row] = {
 }
 """The implementation and the required access of each method. The .proto files document the methods' behavior."""
 SERVICES = tuple(dict.fromkeys(f"{PACKAGE}.{name.partition('.')[0]}" for name in METHODS))
+SERVED_BELOW_LEVEL = frozenset(
+    {
+        "AccessService.WhoAmI",
+        "ClusterService.AddMember",
+        "ClusterService.GetStatus",
+        "ClusterService.ListMembers",
+        "ClusterService.RemoveMember",
+        "ClusterService.SaveSnapshot",
+    }
+)
+"""The methods that are served, beside health checks and reflection, while the cluster's feature level is too low.
+
+With them an operator sees what the cluster waits for, saves its state, and replaces a member that holds the level down.
+"""
+_GATED = frozenset(METHODS.keys() - SERVED_BELOW_LEVEL)
 HEALTH = "grpc.health.v1.Health"
 
 OPTIONS = {
@@ -260,7 +276,8 @@ class ApiServer:
     async def report_lockouts(self) -> None:
         """Periodically report to the cluster if a TLS problem keeps holders from connecting. Runs until cancelled."""
         while True:
-            await self._node.signs.report_lockouts(self._node.access)
+            if not self._node.reason_not_serving():
+                await self._node.signs.report_lockouts(self._node.access)
             await sleep_in_step(READINESS_INTERVAL_S)
 
     async def drain(self) -> None:
@@ -317,10 +334,10 @@ class ApiServer:
         method, right = METHODS[name]
         call = Call(self._node, lambda: None)
         running = self._calls
-        result = audit.CANCELLED
+        result: Any = audit.CANCELLED
         try:
             call.rights = Rights(self._node.access, Credentials(token and token_proof(token)), name, right)
-            running = self._admit_call(call, right, streams=False)
+            running = self._admit_call(call, name, right, streams=False)
             call.begin(build_parser(type(request))(request.SerializeToString()))
             await access.authorize(call, request)
             result = response = await method(call, request)
@@ -378,7 +395,7 @@ class ApiServer:
             running = self._calls
             code = "CANCELLED"
             request = None
-            result = audit.CANCELLED
+            result: Any = audit.CANCELLED
             observer.record_call_started()
             try:
                 if service == HEALTH:
@@ -386,7 +403,9 @@ class ApiServer:
                 else:
                     if guard.identifies_callers:
                         call.rights = Rights(guard, extract_call_credentials(context), short_name, right)
-                    running = self._admit_call(call, right, streams=counts_as_stream, peek=lambda: parse(received))
+                    running = self._admit_call(
+                        call, short_name, right, streams=counts_as_stream, peek=lambda: parse(received)
+                    )
                     request = received if streams_requests else parse(received)
                     call.begin(request)
                     if authorizes_here:
@@ -416,7 +435,9 @@ class ApiServer:
 
         return serve
 
-    def _admit_call(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
+    def _admit_call(
+        self, call: Call, name: str, right: Right, *, streams: bool, peek: Callable[[], object] = object
+    ) -> set[Call]:
         """Add the call to the set of running calls of its kind, and return that set.
 
         Raise `Draining` if the server has stopped accepting calls, and `Overloaded` if the set is full.
@@ -427,6 +448,8 @@ class ApiServer:
         """
         if self._draining:
             raise Draining(DRAINED)
+        if name in _GATED and (reason := self._node.reason_not_serving()):
+            raise Starting(reason)
         self._node.budget.record_call_arrival()
         limits = self._node.limits
         if right is ATTACHES and call.rights.effective_grant.can(LEASE):

@@ -8,8 +8,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 
-from msgspec.structs import replace
-
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api import access, errors, lease
 from garbagetruck.cluster.api.call import Call, require
@@ -64,13 +62,15 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     require("session_id", request.session_id)
     if not 0 <= request.heartbeat_ms <= DAY_MS:
         raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
-    if refusal := call.node.machine.check_feature_level([_build_stream_renewal(call, request)]):
-        raise errors.from_refusal(refusal)
     began_s = asyncio.get_running_loop().time()
     stream_id = call.node.draw_id()
-    opening = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), stream_id=stream_id)
-    if call.node.machine.features.silence_waits:
-        opening = replace(opening, on_time_ms=on_time_ms(request.heartbeat_ms))
+    opening = RenewSessions(
+        call.entered_ms,
+        call.namespace,
+        (request.session_id,),
+        stream_id=stream_id,
+        on_time_ms=on_time_ms(request.heartbeat_ms),
+    )
     ttl_ms = await lease.renew_one_session(call, opening)
     on_time_s = min(ttl_ms // 2, on_time_ms(request.heartbeat_ms)) / 1_000
     stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, on_time_s, began_s)
@@ -140,9 +140,5 @@ async def _renew_attached_session(call: Call, request: AttachSessionRequest) -> 
     if call.rights.checked:
         call.rights.identify()
         await access.authorize(call, request)
-    await lease.renew_one_session(call, _build_stream_renewal(call, request))
-
-
-def _build_stream_renewal(call: Call, request: AttachSessionRequest) -> RenewSessions:
-    """Build the operation by which the node renews a session on behalf of its open stream."""
-    return RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)
+    renewal = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)
+    await lease.renew_one_session(call, renewal)

@@ -21,9 +21,8 @@ from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, LockoutCause
-from garbagetruck.cluster.machine.records.operations import NoteRefusal, PauseCleanups
+from garbagetruck.cluster.machine.records.operations import NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.records.validation import ITEMS_PER_OPERATION_MAX
 
@@ -44,8 +43,6 @@ Looking up a resource costs about as much as looking up this many lease ids.
 """
 ROUND_TIMEOUT_S = 3.0
 ROUND_PAUSE_S = 0.02
-PAUSE_REASON = "a holder was refused during an upgrade; check its grant and `cleanup preview` before you resume"
-CANNOT_CONNECT = "holders could not connect during an upgrade; check the certificates and `cleanup preview` first"
 
 Owns = Callable[[str], bool]
 """A predicate that returns True if the caller may use the given holder name."""
@@ -76,8 +73,6 @@ class SignsOfLife:
         The caller's own leases and sessions are then dropped from the record, because the check would not have refused
         those.
         """
-        if sign.proven and not self._machine.features.wide_lockouts:
-            sign = replace(sign, proven=False)
         if (sign, owns) not in self._waiting:
             is_full = self._queued_weight >= WAITING_IDS_MAX
             is_busy = self._queued_weight >= WAITING_IDS_MAX // 10
@@ -126,21 +121,13 @@ class SignsOfLife:
     async def _commit_signs(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
         """Commit those queued `NoteRefusal` operations that would change the state.
 
-        Return False if they must be retried. If some nodes are too old to decode an operation, it is not committed.
-        Instead, cleanups are paused in the operation's namespace, or in the whole cluster.
+        Return False if they must be retried.
         """
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
         signs = (self._drop_ids_owned_by_caller(sign, owns) if owns else sign for sign, owns in waiting)
         effective = list(filter(self._would_change_state, signs))
         entered_ms = self._gateway.entered_ms()
-        merged = self._merge_signs([each for each in effective if self._is_supported_by_cluster(each)])
-        operations: list[NoteRefusal | PauseCleanups] = [replace(each, entered_ms=entered_ms) for each in merged]
-        paused = sorted(
-            {"" if each.cause else each.namespace for each in effective if not self._is_supported_by_cluster(each)}
-        )
-        operations += [
-            PauseCleanups(entered_ms, name, "", "", PAUSE_REASON if name else CANNOT_CONNECT) for name in paused
-        ]
+        operations = [replace(each, entered_ms=entered_ms) for each in self._merge_signs(effective)]
         outcomes = await self._gateway.submit(operations, timeout_s=ROUND_TIMEOUT_S) if operations else ()
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
 
@@ -158,32 +145,9 @@ class SignsOfLife:
             sign, lease_ids=ids_of_other_holders(sign.lease_ids), session_ids=ids_of_other_holders(sign.session_ids)
         )
 
-    def _is_supported_by_cluster(self, sign: NoteRefusal) -> bool:
-        """Return True if the cluster's version allows this kind of `NoteRefusal` operation in the Raft log."""
-        features = self._machine.features
-        return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
-
     def _would_change_state(self, sign: NoteRefusal) -> bool:
-        """Return True if committing this `NoteRefusal` would change the state.
-
-        If the cluster does not support the operation, a pause of cleanups would be committed instead. In that case,
-        return True if the pause would change the state.
-        """
-        machine = self._machine
-        namespace = machine.namespace(sign.namespace)
-        if namespace is None:
-            return False
-        if self._is_supported_by_cluster(sign):
-            return machine.refusal_changes_state(sign)
-        if sign.resources or sign.prefixes or sign.cause:
-            return machine.refusal_changes_state(sign) and not (
-                machine.cleanups_paused if sign.cause else namespace.paused
-            )
-        known = any(machine.holders_by_id(sign.namespace, sign.lease_ids + sign.session_ids))
-        if sign.holder and not known:
-            page = machine.leases(LeaseFilter(sign.namespace, holder=sign.holder), 0, 1, machine.clock_ms)
-            known = bool(page.items or page.next_after)
-        return known and not namespace.paused
+        """Return True if committing this `NoteRefusal` would change the state."""
+        return self._machine.namespace(sign.namespace) is not None and self._machine.refusal_changes_state(sign)
 
     def _merge_signs(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
         """Merge `NoteRefusal` operations, which record that a refused caller is alive, into as few as possible.
@@ -200,7 +164,7 @@ class SignsOfLife:
             blank: Any = NoteRefusal(0, namespace, grant, keep=keep)
             new = [each for each in sorted(ids) if self._would_change_state(replace(blank, **{field: (each,)}))]
             for batch in batched(new, ITEMS_PER_OPERATION_MAX):
-                yield replace(blank, **{field: tuple(batch)})
+                yield replace(blank, **{field: batch})
 
 
 def _queue_weight(sign: NoteRefusal) -> int:

@@ -13,7 +13,7 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.holders import Spared, build_silent_close_refusal
-from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records import MemberRole
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 
 ASK_S_MAX = 2.0
@@ -32,8 +32,8 @@ async def require_holder_disconnected(call: Call, session_id: str) -> int:
     stream_id = view.machine.latest_stream_id(session_id)
     if not stream_id:
         return heard_ms
-    # A member that is too old for this feature can only be a learner that serves no clients, so it is not asked.
-    nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
+    # A learner that has not announced its feature level has never served a client, so it is not asked.
+    nodes = [each.id for each in view.machine.members() if each.feature_level or each.role is not MemberRole.LEARNER]
     answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):
         raise errors.from_refusal(build_silent_close_refusal(session.holder, *found))

@@ -19,8 +19,7 @@ from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records import REFUSED_HOLD, MemberRecord, Removed
-from garbagetruck.cluster.machine.records.features import format_members_behind, members_below_level
+from garbagetruck.cluster.machine.records import REFUSED_HOLD, MemberRecord, MemberRole, Removed
 from garbagetruck.cluster.status import REACH, NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 
@@ -58,7 +57,10 @@ def cluster_status(
     of_places = PlaceReport(view.machine, members, statuses, header.leader_id).list_problems()
     warnings.extend(each.to_warning() for each in of_places if each.is_fault)
     warnings.extend(access_warnings(statuses.values()))
-    warnings.extend(feature_level_warnings(members, view.machine.feature_level))
+    if not (reason_not_serving := call.node.reason_not_serving()):
+        warnings.extend(feature_level_warnings(members, view.machine.feature_level))
+    elif header.cluster_id:
+        warnings.insert(0, reason_not_serving)
     differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
     warnings.extend(differences)
     keeps = dict(notices.warn_about_keep_retention(view.machine, view.clock_ms)) if header.cluster_id else {}
@@ -322,10 +324,11 @@ def feature_level_warnings(members: Sequence[MemberRecord], level: int) -> list[
     found = [
         f"{each.id} supports only feature level {each.feature_level}, but the cluster uses {level}" for each in below
     ]
-    behind = members_below_level(members, level + 1)
+    behind = [each.id for each in members if each.role is not MemberRole.LEARNER and each.feature_level <= level]
     ahead = [member.id for member in members if member.feature_level > level]
     if ahead and behind:
-        found.append(f"{format_members_behind(behind, level)}; {', '.join(ahead)} can do more")
+        verb = "holds" if len(behind) == 1 else "hold"
+        found.append(f"{', '.join(behind)} {verb} the cluster at feature level {level}; {', '.join(ahead)} can do more")
     return found
 
 

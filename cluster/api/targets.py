@@ -4,7 +4,7 @@ Invariants:
 - An item is reported as `INVALID` only if its cleanup's parameters are rejected, or name a folder that no cleanup
   deletes. Denied access, or an unknown or disabled handler, fails the whole call, so that a caller cannot mistake it
   for `UNTRACKED`.
-- A target that rows hold is never `UNTRACKED`. It is `KEPT`, which clients of every version take as not to be deleted.
+- A target that rows hold is never `UNTRACKED`. It is `KEPT`, which clients take as not to be deleted.
   If the database cannot be asked, the whole call fails.
 - The database is asked after the state was read. A resource is forgotten only after its row is committed, so a file
   that passes from its lease to its row is seen in one of them.

@@ -23,7 +23,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
-from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import (
     errors,
@@ -48,11 +47,9 @@ from garbagetruck.cluster.machine.records import (
     CleanupSpec,
     EndReason,
     LeaseState,
-    MemberRole,
     Resource,
     Tombstone,
 )
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget, ReleaseLeases
 from garbagetruck.cluster.machine.records.outcomes import (
     LeaseGranted,
@@ -680,7 +677,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         found = thing.ownership
         location = places.full_path_or_url(thing.place)
         may_keep = found.owner is not None or bool(request.ticket) or _may_clean(call, thing.cleanup)
-        if found.is_kept and not (may_keep and machine.features.target_keeps):
+        if found.is_kept and not may_keep:
             return temporary_pb2.KeepResponse(place=thing.place)
         if not may_keep:
             allowed = call.rights.grant.explained or call.rights.grant.cleanups
@@ -689,16 +686,12 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
         if not request.earlier_token:  # The state machine refuses a repetition, and places a hold.
             marked_things.refuse_if_marked(thing.place, machine.find_ownership(thing.cleanup.target))
-        if not machine.features.target_keeps:
-            raise _feature_not_enabled_error(
-                call, f"a keep without a lease needs feature level {Features.target_keeps.level}"
-            )
         if places.is_in_bucket(thing.place) and not (found.owner or found.is_kept or request.earlier_token):
             # No lease has protected the object, so it may already have been deleted.
             await _require_object_exists(call, thing.place, thing.cleanup)
         generation = found.owner.generation if found.owner else 0
         asked = KeepTarget(call.entered_ms, call.namespace, request.holder, location, thing.cleanup, generation)
-        asked = replace(asked, labels=translate.labels(request.labels) if machine.features.kept_renames else ())
+        asked = replace(asked, labels=translate.labels(request.labels))
         operation = replace(asked, is_destination=request.is_destination, is_repeat=request.earlier_token > 0)
         call.check(operation)
         (outcome,) = await call.commit((operation,))
@@ -808,8 +801,6 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
         if tickets.find_ticket_lease(call, ticket) is None:
             raise
         return temporary_pb2.HandOverResponse(ticket=ticket)  # This is a retry of a call from before the mark (I6).
-    if not call.node.machine.features.tickets:
-        raise _feature_not_enabled_error(call, f"tickets need feature level {Features.tickets.level}")
     owner = _find_resource_for_ticket(call, request, thing)
     ticket = tickets.encode_ticket(call, request.secret, thing.place)
     check_text("ticket", ticket, OTHER_BYTES_MAX)
@@ -821,7 +812,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
         operation = await readers.protect_by_ticket(call, operation, thing.row_file, request.ticket)
     if owner is None and not operation.only_protects and not request.ticket:
         _require_right_to_name_permanent_file(call, thing)
-    (outcome,) = await call.commit((replace(operation, is_ticket=call.node.machine.features.lease_kinds),))
+    (outcome,) = await call.commit((replace(operation, is_ticket=True),))
     was_created_by_earlier_attempt = isinstance(outcome, Refused) and outcome.reason is Reason.LEASE_ID_TAKEN
     if not was_created_by_earlier_attempt:
         expect_outcome(outcome, LeaseGranted)
@@ -868,8 +859,3 @@ async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> tem
         ReleaseLeases(call.entered_ms, call.namespace, (tickets.ticket_to_lease_id(request.ticket),)), LeasesReleased
     )
     return temporary_pb2.EndTicketResponse()
-
-
-def _feature_not_enabled_error(call: Call, problem: str) -> CallError:
-    voters = [each for each in call.node.machine.members() if each.role is not MemberRole.LEARNER]
-    return errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, f"{problem}; {format_feature_level_advice(voters)}"))

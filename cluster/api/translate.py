@@ -474,8 +474,8 @@ def step_messages(record: Resource | Tombstone) -> list[cleanup_spec_pb2.Cleanup
     steps = record.steps
     if steps is None:
         return None
-    # A step that was skipped because its target is permanent is not marked as done. An older client, which does not
-    # read `step_outcomes`, would otherwise think that the target was deleted.
+    # A step that was skipped because its target is permanent is not marked as done. A client that does not read
+    # `step_outcomes` would otherwise think that the target was deleted.
     done = set(range(steps.done)) - {position for position, each in enumerate(record.outcomes) if each is KEPT}
     return [
         cleanup_spec_pb2.CleanupStep(

@@ -73,9 +73,7 @@ from garbagetruck.cluster.machine.records import (
     ResourceState,
     RowBatchProgress,
     StoreRecord,
-    features,
 )
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
@@ -361,14 +359,6 @@ class NodeLedger(Ledger, ApplyListener):
     @override
     def has_breaker(self, handler: str) -> bool:
         return self._machine.breaker(handler) is not None
-
-    @override
-    def features(self) -> Features:
-        return self._machine.features
-
-    @override
-    def readable_features(self) -> Features:
-        return features.for_level(min(self._machine.feature_level, self._machine.level))
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:

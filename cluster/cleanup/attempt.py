@@ -7,8 +7,7 @@ Invariants:
 
 - The target is derived again from the handler and parameters, and must equal the committed target. Otherwise a handler
   whose configuration has changed since the lease was taken would delete something that no resource owns.
-- NOT_ATTEMPTED means that the handler has not started to delete. The one exception is a report that
-  `reports.downgrade_to_basic_report` has converted.
+- NOT_ATTEMPTED means that the handler has not started to delete.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - If observing a target fails, the cleanup is claimed and reported as failed, or it would never become a dead letter
   (I4). A kept target is postponed instead.
@@ -55,16 +54,12 @@ from garbagetruck.cluster.cleanup.reports import (
     build_not_attempted_report,
     build_postponement,
     build_report,
-    describe_unsupported_keep,
-    downgrade_to_basic_report,
     exempt_from_breaker,
     is_valid_result,
     make_failure_permanent,
-    strip_trash_expiry,
     valid_size_or_none,
 )
 from garbagetruck.cluster.cleanup.row_batches import (
-    BEFORE_ROW_BATCHES,
     add_row_batch_counts,
     count_row_batches_to_reserve,
 )
@@ -88,7 +83,6 @@ from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, Locked, Timed
 from garbagetruck.cluster.machine.cleaning import GONE_OUTCOMES
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
-    Bounds,
     ReportResult,
     Resource,
     ResourceState,
@@ -108,11 +102,6 @@ STILL_UNDECIDED = (
 MAY_BE_IN_USE = f"{MADE_AGAIN}, so it stays; if nobody needs it, run `cleanup retry`, and otherwise `cleanup discard`"
 FOLDER_NOT_ERASED = (
     "it is a folder that has no resource and was not kept, so it is not erased; cancel this erasure, and name its files"
-)
-SHORT_ATTEMPT_MS_MAX = Bounds().claim_ms_max - MARGIN_MS
-BEFORE_LONG_CLAIMS = (
-    "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; "
-    "finish the upgrade, or lower the timeout"
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
@@ -242,8 +231,6 @@ class Attempt:
         self._is_kept = self._context.ledger.is_kept(self._spec.target)
         if self._is_kept and self._registered.may_keep(self.parameters) is False:
             self.operation = build_keep_operation(self._resource)
-        elif self.timeout_ms > SHORT_ATTEMPT_MS_MAX and not self._context.ledger.features().long_claims:
-            self._postpone_cleanup(NotYet(BEFORE_LONG_CLAIMS))
         elif (failure := self._verify_target()) is not None:
             self._choose_claim_skip_or_postpone(failure)
         else:
@@ -262,14 +249,13 @@ class Attempt:
 
         Return False if there is nothing to propose.
         """
-        ledger = self._context.ledger
         match error:
             case None if isinstance(found, Observation) and found.row_batches_max:
                 self._prepare_row_batch_claim(found)
             case None if isinstance(found, Observation) and _is_valid_identity(found.identity):
                 self._is_cached = found.is_cached
                 self._is_fenced = found.is_fenced
-                if found.size_bytes is not None and ledger.features().sizes:
+                if found.size_bytes is not None:
                     self._size_bytes = valid_size_or_none(found.size_bytes)
                 self._choose_claim_skip_or_postpone(found.identity)
             case None:
@@ -286,12 +272,10 @@ class Attempt:
                 return False
             case Keep() if self._resource.erasure_id:
                 self._postpone_cleanup(NotYet(_describe_held_erasure(error)))
-            case Keep() if ledger.features().remembered_keeps:
+            case Keep():
                 self.operation = build_keep_operation(self._resource, error)
-            case Keep() | NotYet():
-                not_yet = error if isinstance(error, NotYet) else NotYet(describe_unsupported_keep(error))
-                self._postpone_cleanup(not_yet)
-                return ledger.features().cleanup_outcomes
+            case NotYet():
+                self._postpone_cleanup(error)
             case ObservationError(retryable=retryable, of_target=of_target):
                 self._choose_claim_skip_or_postpone(
                     CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target)
@@ -301,14 +285,8 @@ class Attempt:
         return True
 
     def _prepare_row_batch_claim(self, found: Observation) -> None:
-        """Prepare the claim for a cleanup with row batches, and reserve some of them.
-
-        Postpone the cleanup instead if the cluster's version does not support them yet.
-        """
+        """Prepare the claim for a cleanup with row batches, and reserve some of them."""
         ledger = self._context.ledger
-        if not ledger.features().row_batches:
-            self._postpone_cleanup(NotYet(BEFORE_ROW_BATCHES))
-            return
         has_rate = self._registered.settings.rate is not None
         reserved = count_row_batches_to_reserve(
             found.row_batches_max, ledger.row_batch_progress(self._resource), has_rate=has_rate
@@ -392,8 +370,8 @@ class Attempt:
 
         A postponement makes no claim, so the resource can still be leased, and no attempt is used up.
         """
-        is_locked = isinstance(answer, Locked) and self._context.ledger.features().witnesses
-        is_timed = isinstance(answer, TimedWait) and self._context.ledger.features().timed_waits
+        is_locked = isinstance(answer, Locked)
+        is_timed = isinstance(answer, TimedWait)
         self.operation = replace(build_postponement(self._resource, answer), is_locked=is_locked, is_timed=is_timed)
 
     def _build_claim(self, found: str | CleanupResult) -> ClaimCleanup:
@@ -407,10 +385,8 @@ class Attempt:
             embargo_ms = 0
         if self._is_cached and self._registered.settings.embargo_ms is None:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
-        is_embargoed = embargo_ms and self._context.ledger.readable_features().embargoes
-        claimed_embargo_ms = embargo_ms if is_embargoed else None
         row_batches = () if self._tally is None else self._tally.reserved
-        return ClaimCleanup(*common, duration_ms, found, claimed_embargo_ms, self._size_bytes, row_batches)
+        return ClaimCleanup(*common, duration_ms, found, embargo_ms or None, self._size_bytes, row_batches)
 
     def record_failed_claim(self, reason: str) -> None:
         """Count a claim that was refused, or whose outcome is unknown, in the metrics.
@@ -553,25 +529,17 @@ class Attempt:
         elif not isinstance(error, Keep):
             is_unanswered = error is TIMED_OUT or isinstance(error, Unanswered)
             report = build_report(key, token, CleanupResult.failed(self._describe_failure(result, error)))
-            report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
+            report = replace(report, unanswered=is_unanswered)
         elif self._resource.erasure_id:
             report = replace(build_keep_report(key, token, Keep(_describe_held_erasure(error))), untouched=True)
-        elif self._context.ledger.features().remembered_keeps:
-            report = build_keep_report(key, token, error)
         else:
-            waits = CleanupResult.accepted(describe_unsupported_keep(error), put_off=True, untouched=True)
-            report = build_report(key, token, waits)
+            report = build_keep_report(key, token, error)
         if self._tally is not None:
             report = add_row_batch_counts(report, self._tally)
         self._log_and_store_report(report)
 
     def _add_size_and_embargo_to_report(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
-        """Add to the report how many bytes were deleted, and whether the embargo can end.
-
-        The report is returned unchanged if the cluster does not support these fields yet.
-        """
-        if not self._context.ledger.features().sizes:
-            return report
+        """Add to the report how many bytes were deleted, and whether the embargo can end."""
         outlasts_success = self._registered.settings.embargo_after_success or self._is_cached
         lifts = not outlasts_success and report.result in _SUCCESSES
         return replace(report, removed_bytes=valid_size_or_none(result.removed_bytes), lifts_embargo=lifts)
@@ -595,8 +563,7 @@ class Attempt:
     def _log_and_store_report(self, report: ReportCleanup) -> None:
         """Write a log line if the cleanup has finished, and store the report in `self.operation`.
 
-        The report is first converted to a form that every member of the cluster can read. It is not stored if the
-        leadership has ended.
+        The report is not stored if the leadership has ended.
         """
         if self._has_changed_rows:
             report = mark_as_touched(report)
@@ -614,11 +581,6 @@ class Attempt:
         if self._context.is_over():  # the leadership has ended, but the handler ignored its cancellation
             return
         self._report = report
-        ledger = self._context.ledger
-        if not ledger.features().cleanup_outcomes:
-            report = downgrade_to_basic_report(report)
-        if report.trash_until_ms and not ledger.features().trash_reports:
-            report = strip_trash_expiry(report)
         self.operation = report
 
     def _give_up_if_out_of_attempts(self, report: ReportCleanup) -> ReportCleanup:

@@ -19,7 +19,6 @@ from garbagetruck.cluster.machine.records import (
     ResourceKey,
     RowBatchProgress,
 )
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
     DiscardAbsent,
@@ -98,12 +97,6 @@ class Ledger(Protocol):
         The method `waiting` then returns only candidates for a single trial attempt, which tests whether the handler
         works again.
         """
-
-    def features(self) -> Features:
-        """Return the features that the cluster has enabled. Nothing that needs another feature may be proposed."""
-
-    def readable_features(self) -> Features:
-        """Return the features that every member can read, even if the cluster has not enabled them yet."""
 
     def is_kept(self, target: str) -> bool:
         """Return True if the cluster remembers that this target was kept. A kept target cannot be claimed."""

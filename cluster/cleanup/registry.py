@@ -50,6 +50,7 @@ from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.machine.records import CleanupSpec, StoreRecord, worker_prefix
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
+lazy from garbagetruck.cluster.handlers.http import make_http_handler_factory
 
 _log = structlog.get_logger(__name__)
 
@@ -85,7 +86,7 @@ _STARTING = HandlerProblem(NOT_STARTED)
 YIELDING_KINDS = ("worker", "kubernetes", *(each.kind for each in OBJECT_STORES if each.came_later))
 """The kinds of built-in handler that give way to an installed plug-in of the same name.
 
-Earlier releases lacked these kinds, so existing plug-ins may already use the names.
+The manual promises that, because plug-ins may already use these names.
 """
 
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
@@ -178,7 +179,7 @@ class Registered:
         """
         try:
             return self.handler.may_keep(parameters) is True
-        except Exception:  # noqa: BLE001 - an older plug-in may use the name `may_keep` for something else
+        except Exception:  # noqa: BLE001 - a plug-in may raise anything
             return None
 
 
@@ -778,10 +779,8 @@ def build_registry(
 def _make_lazy_http_factory(run_blocking: RunBlocking) -> HandlerFactory:
     """Return a factory for `http` handlers that imports aiohttp on first use, so that other nodes start faster."""
 
-    @cache
+    @cache  # The handlers share one factory, which compares their base URLs.
     def load_factory() -> HandlerFactory:
-        from garbagetruck.cluster.handlers.http import make_http_handler_factory
-
         return make_http_handler_factory(run_blocking)
 
     return lambda options, name: load_factory()(options, name)  # noqa: PLW0108 - the lambda defers the import

@@ -277,7 +277,6 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
-        # Keep the first three words of this message, because the `send` of version 0.6 searches for them.
         return "no leader confirms which resources still use the changed handlers; the node will try again"
     return f"the configuration cannot be read: {type(error).__name__}"
 

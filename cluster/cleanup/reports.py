@@ -8,7 +8,6 @@ This module does not deal with running attempts, or with proposing the operation
 """
 
 import math
-from collections.abc import Mapping
 from functools import partial
 from typing import TypeGuard
 
@@ -21,13 +20,6 @@ from garbagetruck.cluster.machine.records.operations import KeepCleanup, Postpon
 
 AGAIN_MS_MAX = 1 << 53
 """The longest retry delay that a report can carry. The state machine applies a much lower limit."""
-_BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = frozendict(
-    {
-        ReportResult.ALREADY_GONE: ReportResult.DONE,
-        ReportResult.GOES_ON: ReportResult.NOT_ATTEMPTED,
-        ReportResult.ACCEPTED: ReportResult.NOT_ATTEMPTED,
-    }
-)
 
 
 class Unanswered(Exception):
@@ -91,20 +83,6 @@ def exempt_from_breaker(report: ReportCleanup) -> ReportCleanup:
     return replace(report, of_target=True) if report.result is ReportResult.FAILED else report
 
 
-def downgrade_to_basic_report(report: ReportCleanup) -> ReportCleanup:
-    """Convert a report to the closest one in the older, less detailed format, which every node can read."""
-    result = _BEFORE_OUTCOMES.get(report.result, report.result)
-    return ReportCleanup(report.namespace, report.resource, report.token, result, report.error, detailed=False)
-
-
-def strip_trash_expiry(report: ReportCleanup) -> ReportCleanup:
-    """Remove the time until which the target stays in the trash from a report, because an older node cannot read it.
-
-    That time then appears only in the leader's log line.
-    """
-    return replace(report, trash_until_ms=0)
-
-
 def build_postponement(resource: Resource, answer: NotYet) -> PostponeCleanup:
     """Build the operation that postpones the resource's cleanup.
 
@@ -132,11 +110,6 @@ def build_keep_operation(resource: Resource, answer: Keep | None = None) -> Keep
 def build_keep_report(key: ResourceKey, token: int, answer: Keep) -> ReportCleanup:
     """Build the report that the handler raised `Keep` under the claim `token`."""
     return ReportCleanup(*key, token, ReportResult.KEEP, _sanitize_text(str(answer)))
-
-
-def describe_unsupported_keep(answer: Keep) -> str:
-    """Return the reason for postponing a cleanup whose handler raised `Keep` before every member supports keeps."""
-    return f"the handler asked to keep the target, which needs feature level 8 on every member: {answer}"
 
 
 def _sanitize_text(text: str) -> str:

@@ -135,7 +135,7 @@ class RootWatch:
         self._unlogged: dict[str, RootConflict | None] = {}
         """The signs of lost writes that this node has found in roots, but that are not recorded in the Raft log.
 
-        For example, they cannot be recorded until all nodes are new enough to read such a record (feature level 11).
+        A sign stays here if its proposal fails.
         The key is `_Root.key` rather than the root's path, because the path can change.
         """
         self._first_index = 0
@@ -299,10 +299,9 @@ class RootWatch:
         if conflict != self._get_known_conflict(root.key):
             await self.leadership.confirm()  # if this node was deposed, the new leader may have written the file
         self._unlogged[root.key] = conflict
-        if machine.features.root_conflicts:
-            if conflict != machine.root_conflict(root.key):
-                await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
-            self._unlogged[root.key] = None
+        if conflict != machine.root_conflict(root.key):
+            await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
+        self._unlogged[root.key] = None
         is_reused = await self._update_reused_mark(root, found)
         may_take_over = root.is_identified and (found is None or quiet_s >= STOPPED_AFTER_S)
         if conflict:

@@ -18,7 +18,6 @@ RESERVED_SHARE = 20
 
 A claim reserves the cleanup's limit `batches_max` divided by this value, but at least one row batch.
 """
-BEFORE_ROW_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
 
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
 

@@ -101,7 +101,7 @@ class StoreWatch(ApplyListener):
 
     @override
     def on_changed(self) -> None:
-        if self._compared != (self._machine.features.stores, *self._machine.stores().values()):
+        if self._compared != tuple(self._machine.stores().values()):
             self.compare()
 
     def compare(self) -> None:
@@ -111,10 +111,7 @@ class StoreWatch(ApplyListener):
         """
         records = self._machine.stores()
         sights = self._registry.stores_by_handler
-        self._compared = (self._machine.features.stores, *records.values())
-        if not self._machine.features.stores:
-            self._on_spelled(self._registry.add_placeholder_stores(sights))
-            return
+        self._compared = tuple(records.values())
         found = {name: compare_with_record(name, sights, records) for name in sights}
         self._on_spelled(
             self._registry.add_placeholder_stores(

@@ -16,7 +16,6 @@ crash. Synchronous methods such as `canonical_target` are not isolated at all, b
 import asyncio
 import concurrent.futures
 import contextlib
-import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, override
@@ -141,7 +140,7 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def probe(self) -> None:
-        await self._call_on_plug_in_loop(lambda: _probe_if_supported(self._inner))
+        await self._call_on_plug_in_loop(self._inner.probe)
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
@@ -231,19 +230,6 @@ class OnOwnLoop(_Wrapper):
                 handler=self._name,
                 remedy="the plug-in is stuck; restart the node to stop its thread",
             )
-
-
-async def _probe_if_supported(plug_in: Handler) -> None:
-    """Call the plug-in's `probe` method, if it has one that takes no arguments.
-
-    Version 0.1 had no such hook, so an older plug-in may use the name for an attribute or an unrelated method.
-    """
-    try:
-        inspect.signature(plug_in.probe).bind()
-    except TypeError:
-        return
-    if inspect.isawaitable(answer := plug_in.probe()):
-        await answer
 
 
 class _Call[AnswerT]:

@@ -34,11 +34,8 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
     facts = machine.get_keep_statistics()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
-        if machine.features.remembered_keeps:
-            advice = f"{SET_KEEPS} {KEEPS_MIB_DEFAULT}"
-            yield f"{risk}; unless your programs rely on that to delete things, run `{advice}`", advice
-        else:
-            yield f"{risk}; to remember them, upgrade every member to version 0.3 or later", ""
+        advice = f"{SET_KEEPS} {KEEPS_MIB_DEFAULT}"
+        yield f"{risk}; unless your programs rely on that to delete things, run `{advice}`", advice
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
         mib_max = facts.bytes_max >> 20
         share = min(facts.bytes / facts.bytes_max, 1)

@@ -158,11 +158,7 @@ async def cancel_erasure(call: Call, request: erasure_pb2.CancelErasureRequest) 
 async def _check_and_catch_up(call: Call, asked: EraseResource | CancelErasure) -> None:
     call.check(asked)
     await call.require_namespace()
-    if refusal := (await call.read()).machine.check_feature_level((asked,)):
-        behind = dict(refusal.metadata).get("members", "").replace(",", ", ")
-        remedy = f"upgrade {behind}" if behind else refusal.message
-        message = f"erasing needs the upgrade of the cluster to be finished; {remedy}"
-        raise errors.from_refusal(replace(refusal, message=message))
+    await call.read()
 
 
 async def _commit(call: Call, operation: EraseResource | CancelErasure) -> Outcome:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.base.roots import HANDLER_FILE
-from garbagetruck.cluster.cleanup.references import naming
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Site, locate
 from garbagetruck.cluster.cleanup.references.places import HasReferences, list_declarations, list_roots
@@ -20,6 +19,7 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, b
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.machine.references.place_relations import is_within, overlaps
 
 _FILE = "file:"
 
@@ -48,7 +48,7 @@ def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsEr
         elif located.site.root.location.startswith("/"):
             yield from _check_folders(declaration, located.site)
     for (first, one), (second, other) in combinations(found, 2):
-        if one.target and other.target and naming.overlaps(one.target, other.target):
+        if one.target and other.target and overlaps(one.target, other.target):
             problem = f"{second.place} overlaps {first.place} of handlers.{first.handler}.references.{first.name}"
             yield _build_error(second, problem, "only one declaration can decide about a file; give each its own place")
 
@@ -106,7 +106,7 @@ def _locate(declaration: Declaration, registry: HandlerRegistry) -> Located:
         except Exception as error:  # a plug-in may raise anything
             raise NoTargetError(str(error)) from error
         for name, root in roots:
-            if name == handler and naming.is_within(target, _FILE + root.location):
+            if name == handler and is_within(target, _FILE + root.location):
                 return _FILE + root.real + target.removeprefix(_FILE + root.location)
         return target
 

@@ -22,6 +22,7 @@ from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql.references.spellings import list_spellings
 from garbagetruck.cluster.machine.records import CleanupSpec
+from garbagetruck.cluster.machine.references.place_relations import is_within
 
 INSPECTION_S_MAX = 10.0
 """How long the store may take for one group. The files that it has not answered for by then are `UNKNOWN`."""
@@ -72,7 +73,7 @@ class DroppedFiles:
             return None
         except (HandlerDisabledError, HandlerFaultError) as error:
             raise RowsUnknownError(str(error)) from error
-        if not naming.is_within(cleanup.target, self._target):
+        if not is_within(cleanup.target, self._target):
             if path.strip("/."):
                 raise RowsUnknownError(f"the store of the handler {site.handler!r} has just changed")
             return None

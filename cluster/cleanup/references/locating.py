@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from garbagetruck.base.object_stores import is_object_url, parse_object_url
 from garbagetruck.base.roots import TemporaryRoot
-from garbagetruck.cluster.cleanup.references.naming import is_within
+from garbagetruck.cluster.machine.references.place_relations import is_within
 
 Roots = Sequence[tuple[str, TemporaryRoot]]
 """The folders and buckets in which handlers delete, each with its handler's name."""

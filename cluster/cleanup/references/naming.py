@@ -10,8 +10,7 @@ from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import ABSENT
 from garbagetruck.cluster.handlers.s3.options import UPLOADS_SEGMENT
 from garbagetruck.cluster.machine.records import CleanupSpec
-from garbagetruck.cluster.machine.references.place_relations import is_within as is_within  # noqa: PLC0414 - a re-export
-from garbagetruck.cluster.machine.references.place_relations import overlaps as overlaps  # noqa: PLC0414 - a re-export
+from garbagetruck.cluster.machine.references.place_relations import is_within
 
 
 def to_path(target: str, place_target: str) -> str:

@@ -17,7 +17,6 @@ from typing import Protocol, runtime_checkable
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Roots, Route, Site, locate
-from garbagetruck.cluster.cleanup.references.naming import overlaps
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
     HandlerFaultError,
@@ -30,7 +29,7 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import RecordedPlace
-from garbagetruck.cluster.machine.references.place_relations import to_real_location
+from garbagetruck.cluster.machine.references.place_relations import overlaps, to_real_location
 
 PlaceKey = tuple[str, str]
 """The names of a handler and of one of its declarations."""

@@ -29,6 +29,7 @@ from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch,
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
 from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.sentences import FOLDER_IN_PLACE
+from garbagetruck.cluster.machine.references.place_relations import is_within
 
 BUSY = "a transaction that is still open may refer to the file"
 ENTRY_HOLDS = "a row that was deleted or changed holds the file until its undo window ends"
@@ -148,7 +149,7 @@ def _list_values(place: Place, cleanups: Sequence[CleanupSpec]) -> list[str]:
     """Return the values with which rows would refer to the files that these cleanups delete in the place."""
     if place.declaration is None or not place.target:
         return []
-    files = (each for each in cleanups if naming.is_within(each.target, place.target) and not naming.names_prefix(each))
+    files = (each for each in cleanups if is_within(each.target, place.target) and not naming.names_prefix(each))
     return [*{place.declaration.to_value(naming.to_path(each.target, place.target)): None for each in files}]
 
 
@@ -166,7 +167,7 @@ def _check_places(claimed: Claimed, places: Sequence[Place]) -> Ruling:
     for place in find_places(claimed.resource, places):
         if place.problem:
             return wait_for(place, place.problem)
-        is_around = not naming.is_within(cleanup.target, place.target)
+        is_around = not is_within(cleanup.target, place.target)
         if place.touches(cleanup.target) and naming.deletes_folder(cleanup, claimed.identity, is_around=is_around):
             remedy = "lease single files there, and end this cleanup with `cleanup discard`"
             if claimed.resource.erasure_id:

@@ -28,6 +28,7 @@ from garbagetruck.cluster.handlers.references import Review, RowDatabase, RowsUn
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.operations import RecordPlace
 from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.references.place_relations import is_within
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.cluster.replication.applier import ApplyListener
 
@@ -94,7 +95,7 @@ class NodeReferences(ApplyListener):
 
     def find_place_within(self, target: str) -> PlaceFacts | None:
         for place in self._places.list_all():
-            if place.target and (place.target == target or naming.is_within(place.target, target)):
+            if place.target and (place.target == target or is_within(place.target, target)):
                 return self._describe(place)
         return None
 
@@ -143,7 +144,7 @@ class NodeReferences(ApplyListener):
 
     def _find_place_of(self, target: str) -> Place | None:
         places = self._places.list_all()
-        return next((each for each in places if each.target and naming.is_within(target, each.target)), None)
+        return next((each for each in places if each.target and is_within(target, each.target)), None)
 
     def _get_database(self, key: PlaceKey) -> RowDatabase:
         handler, name = key

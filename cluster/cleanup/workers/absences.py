@@ -100,7 +100,7 @@ class AbsenceWatch:
         The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
         to.
         """
-        if not (self._needs_resource_scan() and self._ledger.features().absent_hosts):
+        if not self._needs_resource_scan():
             return
         unneeded = set(self._ledger.absent_hosts())
         for resources in self._iter_resource_pages():

@@ -24,10 +24,9 @@ from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.workers.inherited import build_inherited_report
-from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded, Starting
+from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded
 from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRefused
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.replication.peers.forwarding import expect_response
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
@@ -140,7 +139,6 @@ class NodeWorkerCalls(WorkerCalls):
         return response
 
     async def _relay_to_leader(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
-        self._check_leader_supports_relaying(leader_id)
         if self._relayed >= RELAYED_MAX:
             raise Overloaded(
                 f"this node is already relaying {RELAYED_MAX} worker requests to the leader; try another node"
@@ -185,14 +183,3 @@ class NodeWorkerCalls(WorkerCalls):
     async def _wait_for_leader_change(self, leader_id: str) -> None:
         while self._leadership.leader_id == leader_id:
             await self._leadership.wait_changed()
-
-    def _check_leader_supports_relaying(self, leader_id: str) -> None:
-        """Raise an error unless the leader's version supports relayed worker calls.
-
-        An older leader could not decode the request, and would drop the connection.
-        """
-        leader = self._machine.member(leader_id)
-        if leader is None or not leader.feature_level:
-            raise Starting(f"this node does not yet know the version of the leader, {leader_id}")
-        if leader.feature_level < Features.relayed_workers.level:
-            raise FeatureNotEnabled(f"workers and `handler list` need version 0.3 on the leader, {leader_id}")

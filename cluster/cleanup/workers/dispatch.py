@@ -139,7 +139,7 @@ class Dispatcher:
         Return False if some host has a connected worker that cannot take the host's cleanups, for example for lack of
         permission.
         """
-        if not (self._absences.discards_when_absent(handler) and self._ledger.features().absent_hosts):
+        if not self._absences.discards_when_absent(handler):
             return False
         return all(
             self._has_available_worker(Line(handler, host, namespace))

@@ -33,7 +33,7 @@ def build_inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, gran
 
     Return None for any other result.
     """
-    if not machine.features.long_claims or (id_prefix := _GENERATION.match(answer.task_id)) is None:
+    if (id_prefix := _GENERATION.match(answer.task_id)) is None:
         return None
     generation = int(id_prefix[0], 16)
     for resource in machine.cleanups(None, [ResourceState.CLAIMED], generation - 1, 1).items:

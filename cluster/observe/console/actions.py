@@ -24,7 +24,6 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK, Wait
 from garbagetruck.cluster.api.errors import CallError, from_refusal, invalid
-from garbagetruck.cluster.machine.records import features
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
 from garbagetruck.cluster.observe.console.pages import WAITING, has_sampled_lease_times
@@ -294,11 +293,8 @@ async def plan_timed_hold(visit: Visit) -> Plan:
 
     async def run_action() -> Result:
         options = {"duration_ms": duration_ms, "reason": visit.get("reason"), "request_id": visit.get("request_id")}
-        response = await visit.call("ResourceService.Hold", **fields, **options)
-        if response.timed:
-            return Result(f"The resource is held {until}")
-        problem = "The leader's version does not support holds that expire. Remove the hold by hand when you are done."
-        return Result("The resource is held until somebody removes the hold", [problem])
+        await visit.call("ResourceService.Hold", **fields, **options)
+        return Result(f"The resource is held {until}")
 
     effects = (
         f"Postpones the deletion {until}; the grace of {format_remaining(found.grace_ms)} follows.",
@@ -377,13 +373,14 @@ async def plan_end_leases(visit: Visit) -> Plan:
                 break
         return Result(f"{counted(released, 'lease')} ended", [failure] if failure else [])
 
-    waits_for_lease = features.for_level(found.header.feature_level).releases_on_behalf
-    wait = "what was left of its lease, and " if waits_for_lease else ""
     qualifier = "at most " if has_sampled_lease_times(holder) else ""
     heard = f"{qualifier}{format_remaining(holder.silent_ms)} ago"
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. The holder was last heard {heard}.",
-        f"Each resource without another lease, a hold or a keep is deleted after {wait}its grace. No brake stops that.",
+        (
+            "Each resource without another lease, a hold or a keep is deleted after what was left of its lease, and"
+            " its grace. No brake stops that."
+        ),
         f"A locked file is deleted, too, {IN_USE_RISK}.",
     )
     silence = "silent" if holder.is_silent else "not silent"

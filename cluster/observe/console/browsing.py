@@ -15,7 +15,7 @@ from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
 from garbagetruck.cluster.observe.console.pages import STATES, list_cleanup_problems, list_overdue_cleanups
-from garbagetruck.cluster.observe.console.rendering import build_resource_url, build_url
+from garbagetruck.cluster.observe.console.rendering import build_resource_url
 from garbagetruck.cluster.observe.console.visit import (
     GLANCE_ROWS_MAX,
     ROWS_MAX,
@@ -45,8 +45,6 @@ async def resources(visit: Visit) -> Context:
     namespaces = await visit.fetch_namespaces()
     if state and state not in STATES:
         raise invalid("state", f"must be one of {', '.join(STATES)}")
-    if visit.get("later"):  # Links from older versions use this parameter for the next page of deletions.
-        raise web.HTTPSeeOther(build_url("/history", ns=visit.get("ns"), target=text))
     is_new_search = bool(text) and not (state or visit.get("after"))
     exact, kept = await _look_up_exact_name(visit, namespaces, text) if is_new_search else ([], [])
     exact_matches = exact + kept

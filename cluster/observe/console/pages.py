@@ -197,8 +197,6 @@ SECTIONS = {
 }
 PREVIEWED_NAMESPACES_MAX = 50
 """The most namespaces whose places the tab "Ending soon" asks about."""
-FORMER_VIEWS = {"running": "claimed", "stuck": "dead letter", "failing": "failed", "grace": "orphaned"}
-"""Maps old names of the cleanups page's tabs to the current names, so that old bookmarks still work."""
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
 
 
@@ -368,7 +366,7 @@ def _describe_early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
 
 async def cleanups(visit: Visit) -> Context:
     """Fetch the cleanups page: one list if `view` selects a tab, or else the first rows of each main list."""
-    view = FORMER_VIEWS.get(visit.get("view"), visit.get("view"))
+    view = visit.get("view")
     namespaces = await visit.fetch_namespaces()
     if view and view not in SECTIONS:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")

@@ -10,8 +10,10 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, urlencode
+
+lazy import jinja2  # Most nodes never render a page.
 
 from garbagetruck.base import history, wording
 from garbagetruck.base.durations import format_duration, format_remaining
@@ -22,9 +24,6 @@ from garbagetruck.base.targets import normalize_for_search
 from garbagetruck.base.waits import REPEATED, Wait
 from garbagetruck.cluster.machine.reads import normalise_for_search
 from garbagetruck.v1 import event_pb2
-
-if TYPE_CHECKING:
-    from jinja2 import Environment
 
 FOLDER = Path(__file__).parent
 INVISIBLE = re.compile(
@@ -37,10 +36,8 @@ CURVE_HEIGHT = 20
 
 
 @cache
-def get_template_environment() -> "Environment":
+def get_template_environment() -> jinja2.Environment:
     """Return the console's Jinja environment, which is created on the first call."""
-    import jinja2  # A lazy import speeds up the start, and most nodes never render a page.
-
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(FOLDER / "templates"),
         autoescape=True,

@@ -55,7 +55,6 @@ PAGES = {
     "/r/{ns}": pages.resource,
     "/r/{ns}/{name:.+}": pages.resource,
     "/resources": browsing.resources,
-    "/search": browsing.resources,
     "/namespaces": browsing.namespaces,
     "/namespaces/{ns}": browsing.namespace,
     "/handlers": pages.handlers,

@@ -16,7 +16,6 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.server import extract_call_credentials
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.records import RECENT_MAX, Cleaned, CleanupSpec, Removed
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
 from tests.support.integrity import state_of
@@ -31,10 +30,10 @@ OTHERS = grant("root", "admin", cleanups=["*"]) + grant("oncall", "operator", ["
 
 
 @asynccontextmanager
-async def guarded(folder, mode=Mode.ENFORCE, *, level=LEVEL_NEWEST):
+async def guarded(folder, mode=Mode.ENFORCE):
     clock = SimpleNamespace(ms=DAY_MS)
     access = closed(folder, RESIZER + OTHERS, mode, wall_ms=lambda: clock.ms)
-    async with stand(ApiLimits(watch_idle_ms_max=50, timeout_ms=60_000), access, level=level) as api:
+    async with stand(ApiLimits(watch_idle_ms_max=50, timeout_ms=60_000), access) as api:
 
         def regrant(text):
             (folder / "grants.toml").write_text(text)
@@ -397,18 +396,6 @@ def test_former_token_is_remembered_across_restarts(tmp_path):
     assert "sha256:" not in (tmp_path / "history").read_text()
 
 
-@pytest.mark.parametrize("level", [6, 7])
-@pytest.mark.parametrize(("method", "fields"), [("ListLeases", {}), ("Acquire", AGAIN)])
-async def test_refused_list_or_acquire_pauses_during_upgrade(tmp_path, level, method, fields):
-    async with guarded(tmp_path, level=level) as api:
-        await upload(api, 1, holder="resizer-1")
-        api.regrant(OTHERS)
-        with api.untouched():
-            await api.nobody.reason("Acquire", **AGAIN | {"resource": "absent"})
-        assert await api.resizer.reason(method, **fields) == "UNAUTHENTICATED"
-        assert api.gateway.machine.namespace("default").paused
-
-
 @pytest.mark.parametrize("wrong", ["gone", "holders"])
 async def test_refused_keep_protects_until_keep_succeeds(api, wrong):
     session = (await api.resizer("OpenSession", holder="resizer", ttl_ms=60_000)).session
@@ -477,18 +464,6 @@ async def test_anonymous_calls_flood_neither_log(api):
             await asyncio.gather(*(api.nobody.reason("BatchRenew", lease_ids=[lease.id, f"{n}"]) for n in range(20)))
     assert [each.lease_ids for each in api.gateway.submitted] == [(lease.id,)]
     assert [each["event"] for each in logs] == ["call_refused"]
-
-
-async def test_refused_renewal_pauses_during_upgrade(tmp_path):
-    async with guarded(tmp_path, level=6) as api:
-        theirs = await api.root.acquire("a", cleanup=file("a"))
-        with api.untouched():
-            assert await api.resizer.reason("Release", lease_id=theirs.id) == "PERMISSION_DENIED"
-            assert await api.nobody.reason("Renew", lease_id="unknown") == "PERMISSION_DENIED"
-        assert await api.nobody.reason("Renew", lease_id=theirs.id) == "PERMISSION_DENIED"
-        assert not cleaned_in_the_end(api)
-        await api.root("Resume")
-        assert cleaned_in_the_end(api) == ["a"]
 
 
 # -- Modes, expiry and rates -------------------------------------------------------------------------------------------

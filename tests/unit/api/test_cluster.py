@@ -91,35 +91,6 @@ async def test_i3_status_warns_of_digest_mismatch_and_lag(api: Stand) -> None:
     assert warnings[2].startswith("n1 and n2 disagree about the state at index 7")
 
 
-NO_KEEPS = (
-    "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing; to remember them, "
-    "upgrade every member to version 0.3 or later"
-)
-
-
-@pytest.mark.parametrize("feature_level", [1])
-async def test_status_names_member_limiting_feature_level(api: Stand) -> None:
-    status = await status_of(api)
-    assert (status.feature_level, list(status.warnings)) == (1, [NO_KEEPS])
-    for number in (1, 3):
-        api.gateway.apply(RegisterMember(replace(NODES[number - 1], feature_level=2)))
-    members = (await api.cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
-    assert [member.feature_level for member in members] == [2, 1, 2]
-    status = await status_of(api)
-    assert [node.feature_level for node in status.nodes] == [2, 1, 2]
-    assert (status.feature_level, status.healthy) == (1, False)
-    assert list(status.warnings) == ["n2 holds the cluster at feature level 1; n1, n3 can do more", NO_KEEPS]
-
-
-@pytest.mark.parametrize("feature_level", [2])
-async def test_status_names_member_below_used_level(api: Stand) -> None:
-    api.gateway.apply(NoteDigest(32, 1), RegisterMember(replace(NODES[1], feature_level=1)))
-    assert list((await status_of(api)).warnings) == [
-        "n2 supports only feature level 1, but the cluster uses 2",
-        NO_KEEPS,
-    ]
-
-
 async def test_i3_digest_warning_lasts_until_resume(api: Stand) -> None:
     api.gateway.apply(NoteDigest(32, 1), ReportDigest(32, "n3", 2))
     status = await status_of(api)
@@ -130,3 +101,23 @@ async def test_i3_digest_warning_lasts_until_resume(api: Stand) -> None:
     assert status.cleanup.paused
     await api.cleanups.Resume(cleanup_pb2.ResumeRequest(all_namespaces=True))
     assert list((await status_of(api)).warnings) == []
+
+
+@pytest.mark.parametrize("feature_level", [13])
+async def test_status_names_member_limiting_feature_level(api: Stand) -> None:
+    status = await status_of(api)
+    assert (status.feature_level, list(status.warnings)) == (13, [])
+    for number in (1, 3):
+        api.gateway.apply(RegisterMember(replace(NODES[number - 1], feature_level=14)))
+    listed = await api.cluster.ListMembers(cluster_pb2.ListMembersRequest())
+    assert [member.feature_level for member in listed.members] == [14, 13, 14]
+    status = await status_of(api)
+    assert [node.feature_level for node in status.nodes] == [14, 13, 14]
+    assert (listed.header.feature_level, status.feature_level, status.healthy) == (13, 13, False)
+    assert list(status.warnings) == ["n2 holds the cluster at feature level 13; n1, n3 can do more"]
+
+
+@pytest.mark.parametrize("feature_level", [14])
+async def test_status_names_member_below_used_level(api: Stand) -> None:
+    api.gateway.apply(RegisterMember(replace(NODES[1], feature_level=13)))
+    assert list((await status_of(api)).warnings) == ["n2 supports only feature level 13, but the cluster uses 14"]

@@ -18,7 +18,7 @@ TOKEN = new_token()
 GOOD = f'[a]\nrole = "client"\nnamespaces = ["media"]\n{format_proof_line(TOKEN, date(1970, 1, 2))}\n'
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encodings_and_comments_change_nothing(encoding):
     grants = parse_grants(f"# für Bilder\n{GOOD}".replace("\n", "\r\n").encode(encoding))
     assert grants.digest == parse_grants(GOOD.encode()).digest

@@ -172,9 +172,6 @@ async def test_full_memory_with_long_reach_is_normal(api, monkeypatch):
 
 @pytest.mark.parametrize("feature_level", [7])
 async def test_upgraded_cluster_warns_until_keep_budget_set(api):
-    await use(api, "r", "a", unkeep=True)
-    told = await refusal(api.leases.Acquire(acquiring("r", generation=1)))
-    assert told.reason == "FEATURE_NOT_ENABLED"
     upgrade(api)
     status = await status_of(api)
     assert (status.healthy, status.keeps.remembered) == (True, False)

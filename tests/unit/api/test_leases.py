@@ -5,15 +5,13 @@ from collections.abc import AsyncIterator
 
 import grpc
 import pytest
-from msgspec.structs import replace
 
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.lease import derive_item_request_id, keep_alive
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.records.operations import RegisterMember
 from garbagetruck.v1 import cleanup_spec_pb2, header_pb2, lease_pb2, resource_pb2, session_pb2
-from tests.unit.api.stand import NODES, Stand, Told, refusal
+from tests.unit.api.stand import Stand, Told, refusal
 
 FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "uploads/42"})
 
@@ -52,21 +50,6 @@ async def test_acquire_returns_all_lease_fields(api: Stand) -> None:
     resource = (await api.resources.GetResource(resource_pb2.GetResourceRequest(resource="uploads/42"))).resource
     assert resource.target == "file:/uploads/42"
     assert resource.cleanup == FILE
-
-
-@pytest.mark.parametrize("feature_level", [6])
-async def test_renewed_flag_waits_for_feature_level(api: Stand) -> None:
-    item = {"resource": "a", "holder": "h", "ttl_ms": 1_000}
-    request = lease_pb2.AcquireRequest(request_id="r-1", renewed=True, **item)
-    first = await api.leases.Acquire(request)
-    api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
-    assert (await api.leases.Acquire(request)).lease.id == first.lease.id, "I6: it is the same request"
-    await api.leases.BatchAcquire(
-        lease_pb2.BatchAcquireRequest(
-            items=[lease_pb2.AcquireItem(renewed=True, **item), lease_pb2.AcquireItem(**item)]
-        )
-    )
-    assert [each.renewed for each in api.gateway.submitted] == [False, True, True, False]
 
 
 async def test_i6_repeated_acquire_returns_first_lease(api: Stand) -> None:
@@ -146,15 +129,6 @@ async def test_all_leases_of_a_holder_are_released_by_name(api: Stand) -> None:
         await api.leases.Acquire(lease_pb2.AcquireRequest(resource=resource, holder="h", ttl_ms=1_000))
     answer = await api.leases.BatchRelease(lease_pb2.BatchReleaseRequest(holder="h"))
     assert (answer.released, answer.remaining) == (3, 0)
-
-
-@pytest.mark.parametrize("feature_level", [6])
-async def test_level_6_refuses_keep_with_other_holders(api: Stand) -> None:
-    lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
-    await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="g", ttl_ms=1_000))
-    told = await refusal(api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, keep_resource=True)))
-    assert (told.code, told.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_HAS_OTHER_HOLDERS")
-    assert told.bad_fields == ["keep_resource"]
 
 
 async def test_unknown_namespace_or_lease_is_not_found(api: Stand) -> None:
@@ -305,14 +279,6 @@ async def test_acquire_reports_similar_resource_name(api, written, read):
     assert not (await acquire(api, written, existing=True)).lease.similar_resource
 
 
-@pytest.mark.parametrize("feature_level", [6])
-async def test_existing_flag_needs_feature_level(api):
-    await acquire(api, "a")
-
-    assert (await refusal(acquire(api, "a", existing=True))).reason == "FEATURE_NOT_ENABLED"
-    assert len(api.gateway.submitted) == 1, "it would take the acquires of others down with it"
-
-
 @pytest.mark.parametrize("on_behalf", [True, False])
 @pytest.mark.parametrize("how", ["by id", "by holder", "by session"])
 async def test_i1_release_on_behalf_waits_out_ttl(api, how, on_behalf):
@@ -329,3 +295,10 @@ async def test_i1_release_on_behalf_waits_out_ttl(api, how, on_behalf):
     await api.leases.Release(lease_pb2.ReleaseRequest(lease_id=other.id))
 
     assert api.gateway.machine.resource("default", "a").due_ms == api.gateway.clock_ms + 2_001 + 60_000 * on_behalf
+
+
+async def test_renewed_flag_reaches_the_operation_of_each_item(api: Stand) -> None:
+    item = {"resource": "a", "holder": "h", "ttl_ms": 1_000}
+    items = [lease_pb2.AcquireItem(renewed=True, **item), lease_pb2.AcquireItem(**item)]
+    await api.leases.BatchAcquire(lease_pb2.BatchAcquireRequest(items=items))
+    assert [each.renewed for each in api.gateway.submitted] == [True, False]

@@ -18,7 +18,6 @@ from garbagetruck.cluster.errors import NoLeader, StorageLow
 from garbagetruck.cluster.gateway import StoreUnavailable
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Resource
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     ForgetResource,
@@ -48,7 +47,6 @@ GRANTS = (
     + grant("guest", "client", ["team"])
     + grant("partner", "client", ["team"], cleanups=[f"{TARGET}/"])
 )
-LEVEL = Features.references.level
 
 
 class Photos(NoReferences):
@@ -76,8 +74,8 @@ class Photos(NoReferences):
 
 
 @pytest.fixture
-async def unrecorded(tmp_path, feature_level):
-    async with stand(access=closed(tmp_path, GRANTS), level=feature_level) as api, AsyncExitStack() as trucks:
+async def unrecorded(tmp_path):
+    async with stand(access=closed(tmp_path, GRANTS)) as api, AsyncExitStack() as trucks:
         api.backend.cleanups = api.bucket = Bucket()
         api.backend.references = api.rows = Photos(api.gateway.machine)
         api.bucket.objects.add(KEY)
@@ -406,7 +404,6 @@ async def test_reader_is_warned_of_an_alarm_that_has_just_begun(api, caplog):
     assert reader_limits.ALARM in caplog.text
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL - 1])
 async def test_reader_is_warned_before_the_place_is_recorded(unrecorded, caplog):
     assert await outcome(unrecorded.reader.use(URL)) == "entered"
     assert "has not yet recorded" in caplog.text
@@ -609,7 +606,6 @@ async def test_old_ticket_protects_a_file_whose_resource_was_forgotten(api, key,
         assert len(owner(api, key).leases) == 2
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL - 1])
 async def test_i17_no_ticket_is_made_before_the_place_is_recorded(unrecorded):
     async with unrecorded.admin.use(URL) as photo:
         with pytest.raises(FeatureNotEnabled, match="would protect nothing"):
@@ -753,7 +749,6 @@ async def test_i19_no_new_prefix_in_or_around_a_place(api, prefix):
     assert await caller.reason("Acquire", **prefix_item(prefix)) == "OK"
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL - 1, LEVEL])
 async def test_i19_no_new_name_before_the_place_is_recorded(unrecorded):
     with pytest.raises(FeatureNotEnabled, match="until the cluster has recorded"):
         async with unrecorded.admin.temp_file(PLACE):
@@ -763,7 +758,6 @@ async def test_i19_no_new_name_before_the_place_is_recorded(unrecorded):
     assert await outcome(unrecorded.admin.temp_file("s3://media/ours/")) == "leased"
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL - 1])
 async def test_batches_refuse_only_the_new_names_of_an_unrecorded_place(unrecorded):
     def item(key):
         spec = {"handler": "media", "parameters": {"bucket": "media", "key": key}}

@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterator
 
 import grpc
-import pytest
 from google.protobuf.message import Message
 
 from garbagetruck.cluster.errors import NoLeader
@@ -13,7 +12,7 @@ from garbagetruck.cluster.machine.records.operations import ClaimCleanup, Report
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
 from tests.support.orphans import FILE, claim, dead_letter, orphan
 from tests.unit.api.callers import Caller, file
-from tests.unit.api.stand import Stand, refusal, upgrade
+from tests.unit.api.stand import Stand, refusal
 from tests.unit.api.statuses import NOT_FOUND, PRECONDITION
 
 
@@ -292,14 +291,6 @@ async def test_only_stale_reads_work_without_leader(api: Stand) -> None:
         assert told.retry is not None
         setattr(request, "consistency", header_pb2.READ_CONSISTENCY_STALE)  # noqa: B010 - not of Message itself
         assert (await call(request)).header.age_ms == 12
-
-
-@pytest.mark.parametrize("feature_level", [6])
-async def test_several_cleanups_need_upgrade_from_level_6(api):
-    caller, cleanups = Caller(api.channel, "h"), [file("a"), file("b")]
-    assert (await refusal(caller.acquire("a", cleanups=cleanups))).reason == "FEATURE_NOT_ENABLED"
-    upgrade(api)
-    assert (await caller.acquire("a", cleanups=cleanups)).resource == "a"
 
 
 async def test_several_cleanups_are_shown_in_order(api):

@@ -98,12 +98,6 @@ async def test_stream_ends_with_its_session(api):
     assert await Caller(api.channel).reason("AttachSession", session_id=session) == "SESSION_ENDED"
 
 
-@pytest.mark.parametrize("feature_level", [9])
-async def test_older_cluster_refuses_the_stream(api):
-    session = (await Caller(api.channel)("OpenSession", holder="app", ttl_ms=TTL_MS)).session.id
-    assert await Caller(api.channel).reason("AttachSession", session_id=session) == "FEATURE_NOT_ENABLED"
-
-
 async def test_i12_each_renewal_is_judged_by_the_grants_of_its_moment(tmp_path):
     access = closed(tmp_path, GRANTS)
     async with stand(access=access) as api:

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.machine.records import StoreRecord
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2
-from tests.unit.api.stand import refusal, stand
+from tests.unit.api.stand import refusal
 
 OLD = (StoreRecord("old", "/old", "file:/old", "", "one", "file:/old"),)
 MOVED = (StoreRecord("old", "/new", "file:/new", "", "one", "file:/old"),)
@@ -77,11 +77,6 @@ async def test_unknown_handler_is_not_accepted(api):
     seeing(api, OLD, OLD, OLD)
     told = await refusal(accepting(api, "fiel"))
     assert (told.reason, told.bad_fields) == ("UNKNOWN_HANDLER", ["handlers"])
-
-
-async def test_accepting_needs_the_feature_level():
-    async with stand(level=8) as api:
-        assert (await refusal(accepting(api))).reason == "FEATURE_NOT_ENABLED"
 
 
 JOB = StoreRecord("statements.job", "the statement job", "", "before", "", "")

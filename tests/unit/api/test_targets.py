@@ -6,7 +6,6 @@ import pytest
 
 from garbagetruck.client import Cleanup, Standing, TargetStanding, connect, errors
 from garbagetruck.cluster.access.grants import Mode
-from garbagetruck.cluster.api import server
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE
 from garbagetruck.cluster.api.errors import handler_disabled
 from garbagetruck.cluster.errors import NoLeader
@@ -14,7 +13,7 @@ from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.state.tables import keep_table
 from tests.unit.api.callers import Caller, file, grant, token
-from tests.unit.api.stand import closed, refusal, stand
+from tests.unit.api.stand import closed, refusal, stand, upgrade
 
 UNTRACKED, TRACKED, KEPT, INVALID = Standing.UNTRACKED, Standing.TRACKED, Standing.KEPT, Standing.INVALID
 
@@ -100,15 +99,9 @@ async def test_call_level_error_fails_whole_call(api):
     assert await Caller(api.channel).reason("InspectTargets", items=[file("a")]) == "HANDLER_DISABLED"
 
 
-async def test_an_older_node_gives_a_clear_error(monkeypatch):
-    monkeypatch.delitem(server.METHODS, "ResourceService.InspectTargets")
-    async with stand() as api:
-        with pytest.raises(errors.FeatureNotBuilt, match="upgrade every node"):
-            await inspect(api, "a")
-
-
 @pytest.mark.parametrize("feature_level", [7])
 async def test_upgraded_cluster_reports_no_keep_memory(api):
+    upgrade(api)
     await keep(Caller(api.channel, "h"), "a")
     found = await inspect(api, "a")
     assert (found[0].standing, found.keeps_remembered) == (UNTRACKED, False)

@@ -6,13 +6,11 @@ from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 
 import garbagetruck
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.calls import keeps
-from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
 from garbagetruck.cluster.machine.records import HandlerStores, ReportResult, StoreRecord
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource, RecordStores, ReportCleanup
@@ -22,7 +20,7 @@ from tests.support.orphans import claim
 from tests.support.waiting import eventually
 from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
-from tests.unit.api.stand import NODES, closed, stand
+from tests.unit.api.stand import closed, stand
 
 GRANTS = (
     grant("admin", "admin", holders=["*"], cleanups=["*"])
@@ -33,8 +31,8 @@ GRANTS = (
 
 
 @pytest.fixture
-async def api(tmp_path, feature_level):
-    async with stand(access=closed(tmp_path, GRANTS), level=feature_level) as built, AsyncExitStack() as trucks:
+async def api(tmp_path):
+    async with stand(access=closed(tmp_path, GRANTS)) as built, AsyncExitStack() as trucks:
         built.backend.cleanups = built.bucket = Bucket()
         for name in ("admin", "tenant", "named"):
             truck = garbagetruck.connect(f"127.0.0.1:{built.port}", token=token(name), timeout=10)
@@ -186,24 +184,6 @@ async def test_no_error_lists_the_prefixes_of_others(api, name):
     for block in (truck.use("s3://media/theirs/"), truck.use("s3://media/theirs"), truck.temp_file("s3://media/x")):
         assert "secret" not in (said := await outcome(block))
         assert said.startswith("INVALID_ARGUMENT")
-
-
-@pytest.mark.parametrize("feature_level", [10])
-async def test_older_cluster_has_no_silence_wait_to_write_back(api):
-    found = await api.admin.namespaces.get()
-    assert found.cleanup.silence_wait_ms is None
-    assert await api.admin.namespaces.set(cleanup=found.cleanup) == found.revision + 1
-
-
-@pytest.mark.parametrize("feature_level", [9])
-async def test_older_cluster_keeps_only_what_has_a_lease(api, caplog):
-    api.bucket.objects.add("ours/named")
-    async with api.admin.temp_file("s3://media/ours/") as file:
-        await file.keep()
-    async with api.admin.use(file) as kept, api.admin.use("s3://media/ours/named") as untracked:
-        await kept.keep()
-        await untracked.keep()
-    assert f"{untracked} has no lease and will not be deleted now, but no keep is recorded" in caplog.text
 
 
 async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
@@ -486,14 +466,3 @@ async def test_i14_client_that_is_opened_again_repeats_its_keeps(api):
         restore(api, backup)
         await settled(truck)
     assert is_kept(api, thing)
-
-
-@pytest.mark.parametrize("feature_level", [1])
-@pytest.mark.parametrize(("version", "remedy"), [("", "waits for the first start of n3"), ("0.1.0", "upgrade every")])
-async def test_low_level_is_blamed_on_a_founder_that_never_started(api, version, remedy):
-    api.gateway.machine.members = lambda: (*NODES[:2], msgspec.structs.replace(NODES[2], version=version))
-    with pytest.raises(FeatureNotEnabled, match=remedy):
-        await api.admin.acquire("a", holder="admin", ttl=10, existing=True)
-    async with api.admin.temp_file("s3://media/ours/") as upload:
-        with pytest.raises(FeatureNotEnabled, match=remedy):
-            await upload.hand_over("1h")

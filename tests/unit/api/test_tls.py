@@ -15,7 +15,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import token_proof
 from garbagetruck.cluster.access.guard import Credentials
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand
@@ -75,10 +74,8 @@ def tls(tmp_path):
 
 
 @pytest.fixture
-async def api(feature_level, tmp_path, tls):
-    async with stand(
-        access=closed(tmp_path, GRANTS, tls=tls, last_authority=tmp_path / "last.pem"), level=feature_level
-    ) as built:
+async def api(tmp_path, tls):
+    async with stand(access=closed(tmp_path, GRANTS, tls=tls, last_authority=tmp_path / "last.pem")) as built:
         yield built
 
 
@@ -116,17 +113,12 @@ async def test_rotation_keeps_old_connections_open(api, tls):
             assert not await call.trailing_metadata(), "the leader's plaintext address is not for callers with TLS"
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 6])
 @pytest.mark.parametrize(("hours", "cleaned"), [(1, 0), (2_000, 1)])
-async def test_lease_outlasting_certificate_is_not_cleaned(api, feature_level, hours, cleaned):
-    upgraded = feature_level == LEVEL_NEWEST
-    if upgraded:
-        api.gateway.apply(unix_ms=api.backend.access.wall_ms())
+async def test_lease_outlasting_certificate_is_not_cleaned(api, hours, cleaned):
+    api.gateway.apply(unix_ms=api.backend.access.wall_ms())
     async with AUTHORITY.channel(api.server.certificates_port, *AUTHORITY.issue(WORKER, hours=hours)) as channel:
         lease = await Caller(channel).acquire("a", holder="worker", ttl_ms=2 * HOUR_MS, cleanup=file("a"))
         await Caller(channel)("Renew", lease_id=lease.id)
-    if not (upgraded or cleaned):  # the renewal does not wait for this pause
-        await eventually(lambda: api.gateway.machine.namespace("default").paused)
     for hour in 3, 4, 5:
         api.gateway.apply(at_ms=hour * HOUR_MS)
     assert len(api.gateway.machine.ready(1)) == cleaned
@@ -281,15 +273,14 @@ def test_authority_removal_persists_until_reported(tls, tmp_path):
     assert started().history.unreported_removed_authorities, "without its port, no client with a certificate connects"
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 7])
-async def test_i12_a_follower_reports_its_expired_certificate(api, feature_level):
+async def test_i12_a_follower_reports_its_expired_certificate(api):
     access, root = api.backend.access, Caller(api.channel, "root")
     await root.acquire("a", cleanup=file("a"), renewed=True)
     access.wall_ms, api.gateway.submitted = lambda: 2**45, []
     await api.backend.signs.report_lockouts(access)
     await eventually(lambda: api.gateway.submitted)
     assert not cleaned_after(api, 1)
-    assert api.gateway.machine.cleanups_paused == (feature_level < LEVEL_NEWEST)
+    assert not api.gateway.machine.cleanups_paused
     api.peers.statuses["n2"] = replace(api.peers.statuses["n2"], access=access.status())
     status = (await root("GetStatus")).status
     assert not status.healthy

@@ -11,7 +11,6 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
 from garbagetruck.cluster.machine.records import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.records.outcomes import (
     Acknowledged,
@@ -95,8 +94,6 @@ class FakeLedger(Ledger):
         """What the next claims are answered with instead."""
         self.breakers: dict[str, str] = {}
         """Handler -> why its breaker was opened."""
-        self.reads_embargoes = True
-        self.reads_outcomes = True
         self.is_trial = False
         """Whether open breakers let a trial through."""
         self.asked: list[str] = []
@@ -157,14 +154,6 @@ class FakeLedger(Ledger):
     @override
     def has_breaker(self, handler: str) -> bool:
         return handler in self.breakers
-
-    @override
-    def features(self) -> Features:
-        return Features(Features.cleanup_outcomes.level - (not self.reads_outcomes))
-
-    @override
-    def readable_features(self) -> Features:
-        return Features(Features.embargoes.level - (not self.reads_embargoes))
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:

@@ -9,7 +9,6 @@ from garbagetruck.cluster.cleanup.workers import absences
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.machine.records import EventType, ResourceState
-from tests.support.machine_driver import MachineDriver
 from tests.unit.cleanup.workplace import HOST_A, HOST_B, workplace
 
 
@@ -67,15 +66,3 @@ async def test_worker_with_too_narrow_a_grant_needs_an_operator():
         assert place.executor.listing.list_discarding_handlers() == ()
         await place.pass_s(100, 1)
         assert place.find("p").state is ResourceState.DEAD_LETTER
-
-
-async def test_cleanups_wait_for_the_end_of_an_upgrade():
-    async with discarding(MachineDriver().begin(level=11)) as place:
-        place.orphan(host=HOST_A)
-        await place.pass_s(100, 1)
-        assert place.executor.listing.list_discarding_handlers() == ()
-        place.driver.upgrade()
-        await place.pass_s(60, 1)
-        assert place.find("p").state is ResourceState.DUE
-        await place.pass_s(3, 1)
-        assert place.find("p") is None

@@ -152,7 +152,7 @@ async def test_refused_breaker_opening_is_retried() -> None:
         nonlocal asked
         if isinstance(operations, tuple) and isinstance(operations[0], OpenBreaker):
             asked += 1
-            raise NotProposedError("a member is of an older feature level")
+            raise NotProposedError("the queue is full")
 
     ledger.before_proposal = refuse
     async with leading(two_handlers(failing(), ledger)):

@@ -17,9 +17,8 @@ S3 = {"buckets": {"scratch": ["*"]}, "ambient_credentials": True}
 UPLOAD = {"steps": [{"sql": "DELETE FROM uploads"}]}
 
 
-async def claimed(handler: ProbeHandler, *, reads_embargoes: bool = True) -> ClaimCleanup:
+async def claimed(handler: ProbeHandler) -> ClaimCleanup:
     ledger = FakeLedger(due("r1"))
-    ledger.reads_embargoes = reads_embargoes
     async with leading(Stage(ledger, {"probe": handler})):
         await ledger.reports_reach(1)
     return ledger.claims[0]
@@ -40,12 +39,6 @@ async def test_i5_unfenced_observation_claims_with_embargo() -> None:
     handler = ProbeHandler()
     handler.on_observe = observe
     assert (await claimed(handler)).embargo_ms == EMBARGO_MS
-
-
-async def test_i3_embargo_waits_for_feature_level() -> None:
-    handler = ProbeHandler()
-    handler.can_fence = False
-    assert (await claimed(handler, reads_embargoes=False)).embargo_ms is None
 
 
 async def test_failed_observation_claims_without_embargo() -> None:

@@ -69,24 +69,6 @@ async def test_report_carries_retry_delay_and_scope() -> None:
     assert ledger.reports[0] == ReportCleanup("default", "r1", 101, ReportResult.FAILED, "423 Locked", 3_600_500, True)
 
 
-@pytest.mark.parametrize(
-    "result", [CleanupResult.already_gone(), CleanupResult.goes_on(), CleanupResult.accepted("202")]
-)
-async def test_report_is_downgraded_for_older_members(result: CleanupResult) -> None:
-    ledger = FakeLedger(due("r1"))
-    ledger.reads_outcomes = False
-    handler = ProbeHandler()
-
-    async def answer(_call: CleanupCall) -> CleanupResult:
-        return result
-
-    handler.on_clean = answer
-    async with leading(Stage(ledger, {"probe": handler})):
-        await ledger.reports_reach(1)
-    assert type(ledger.reports[0]) is ReportCleanup
-    assert ledger.reports[0].result in (ReportResult.DONE, ReportResult.NOT_ATTEMPTED)
-
-
 async def test_i1_not_yet_postpones_without_claim() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()

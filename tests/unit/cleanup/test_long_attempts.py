@@ -11,7 +11,7 @@ from garbagetruck.cluster.config.tables import parse_handler
 from garbagetruck.cluster.machine.records import CleanupOutcome, ResourceState
 from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.v1 import worker_pb2
-from tests.support.machine_driver import MachineDriver, refused
+from tests.support.machine_driver import refused
 from tests.unit.cleanup.workplace import workplace
 
 MINUTE_S, HOUR_S = 60, 3_600
@@ -115,16 +115,3 @@ async def test_i1_embargo_counts_from_a_success_only(place, outcomes, minutes):
             place.ledger.advance(MINUTE_S * 1_000)
     refusal = refused(place.driver.one(place.driver.acquiring("p")), Reason.RESOURCE_BEING_CLEANED)
     assert refusal.retry_after_ms // 60_000 == minutes
-
-
-async def test_mixed_cluster_says_why_it_waits():
-    async with workplace(driver=MachineDriver().begin(level=8), attempt_timeout_ms=HOUR_S * 1_000) as place:
-        place.orphan()
-        worker = await place.join()
-        await place.turns()
-        obstacle = place.machine.first_lasting_obstacle(place.find("p"), 0)
-        assert "needs version 0.4 on every member" in obstacle.description
-        place.driver.upgrade()
-        await place.pass_s(2)
-        await worker.clean()
-        await place.until_over("p")

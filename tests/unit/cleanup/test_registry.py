@@ -292,13 +292,3 @@ def test_wrappers_forward_every_handler_method() -> None:
     methods = {name for name, each in vars(Handler).items() if inspect.isfunction(each) and not name.startswith("_")}
     for each in before:
         assert {name for name in methods if getattr(type(each), name) is getattr(Handler, name)} == set()
-
-
-@pytest.mark.parametrize("own", ["/healthz", lambda _self, _url: True, lambda _self: True])
-async def test_plug_in_with_unrelated_probe_stays_enabled(own: object) -> None:
-    plug_in = type("Released", (ProbeHandler,), {"probe": own})()
-    handler = OnOwnLoop(plug_in, "probe", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
-    registry = HandlerRegistry([Registered(settings(), handler)])
-    await registry.start()
-    await registry.stop()
-    assert registry.disabled == {}

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.workers.calls import NodeWorkerCalls
-from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader
+from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.replication.peers.wire import PEER
 from garbagetruck.v1 import worker_pb2
@@ -21,7 +21,7 @@ class Follower:
     """Plays leadership, gateway and mesh. Its messages pass through the peers' encoding."""
 
     def __init__(self, place):
-        self.place, self.leader_id, self.level, self.sent = place, "n1", 8, []
+        self.place, self.leader_id, self.sent = place, "n1", []
         self.changed = asyncio.Event()
         parts = {"machine": self, "executor": place.executor, "gateway": self, "mesh": self}
         self.leader = NodeWorkerCalls(node_id="n1", leadership=SimpleNamespace(leading=True), **parts)
@@ -29,9 +29,6 @@ class Follower:
 
     def poll(self, request=POLL):
         return asyncio.create_task(self.calls.call(request, EVERYTHING, timeout_s=60))
-
-    def member(self, _node_id):
-        return SimpleNamespace(feature_level=self.level)
 
     async def wait_changed(self):
         await self.changed.wait()
@@ -105,10 +102,3 @@ async def test_poll_does_not_wait_for_a_deposed_leader(follower):
     follower.changed.set()
     with pytest.raises(NoLeader, match="that node is no longer the leader"):
         await polling
-
-
-async def test_poll_is_not_relayed_to_old_version_leader(follower):
-    follower.level = 7
-    with pytest.raises(FeatureNotEnabled, match=r"need version 0\.3 on the leader"):
-        await follower.poll()
-    assert follower.sent == []

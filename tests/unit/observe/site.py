@@ -25,7 +25,7 @@ PAGES = (
     "/handlers",
     "/cluster",
     "/events",
-    "/search",
+    "/resources",
     "/history",
 )
 

@@ -139,7 +139,7 @@ async def test_a_breaker_is_shown_with_its_error_and_closed(site):
     await orphan(site.api, "a", "a")
     report(site, "a", ReportResult.FAILED, "timed out")
     site.api.gateway.apply(OpenBreaker("file", "10 attempts failed", 5_000, 5_000))
-    assert "timed out" in (await site.get("/cleanups?view=failing")).text
+    assert "timed out" in (await site.get("/cleanups?view=failed")).text
     await site.confirm(await site.follow("/cleanups", "/do/close-breaker"))
     assert site.machine.breakers() == ()
 
@@ -164,7 +164,7 @@ async def test_bulk_settle_skips_changed_cleanups(site, action, left):
 async def test_ending_grace_shows_cleanup_steps(site):
     await site.lease("upload", "blob", "row", grace_ms=86_400_000, release=True)
     assert (await site.get("/cleanups?view=coming&within=1h")).links("/r/") == []
-    asked = await site.post("/do/now", (await site.get("/cleanups?view=grace")).inputs("checkbox"))
+    asked = await site.post("/do/now", (await site.get("/cleanups?view=orphaned")).inputs("checkbox"))
     assert "file:/blob next file:/row" in asked.text
     await site.confirm(asked)
     site.wait(2_001)
@@ -228,11 +228,11 @@ async def test_unknown_outcome_is_shown_as_unknown(site):
 
 
 async def test_search_finds_cleaned_resource_with_outcome(site):
-    assert "No deletions are on record" in (await site.get("/search?q=other")).text
+    assert "No deletions are on record" in (await site.get("/resources?q=other")).text
     await orphan(site.api, "reel", "films/typo")
     report(site, "reel", ReportResult.ALREADY_GONE)
-    assert "are not on record" in (await site.get("/search?q=other")).text
-    for path in "/", "/search?q=reel", "/search?q=typo", "/events?type=cleanup+done&resource=reel":
+    assert "are not on record" in (await site.get("/resources?q=other")).text
+    for path in "/", "/resources?q=reel", "/resources?q=typo", "/events?type=cleanup+done&resource=reel":
         text = (await site.get(path)).text
         assert ("already gone" in text, "file:/films/typo" in text) == (True, True), path
     assert (await site.get("/events?actor=nobody")).links("/r/") == []
@@ -263,8 +263,8 @@ async def test_hostile_name_is_escaped_and_reachable(site, name):
     await site.confirm(await site.get("/do/pause"), reason=MARKUP)
     pages.append(await site.post("/do/retry", (await site.get("/cleanups")).inputs("checkbox")))
     assert "1 of 1" in (await site.confirm(pages[-1])).text
-    (address,) = (await site.get("/search")).links("/r/")
-    pages += [await site.get(path) for path in (*PAGES, f"/search?q={quote(name)}", address)]
+    (address,) = (await site.get("/resources")).links("/r/")
+    pages += [await site.get(path) for path in (*PAGES, f"/resources?q={quote(name)}", address)]
     assert name.strip().replace("\u202e", r"\u202e") in pages[-1].text
     for page in pages:
         assert (page.status, "\u202e" in page.text) == (200, False)
@@ -278,7 +278,14 @@ async def test_hostile_name_is_escaped_and_reachable(site, name):
 
 async def test_bad_requests_are_refused_and_change_nothing(site):
     refusals = {
-        400: ("/cleanups?view=x", "/events?type=x", "/events?after=:x", "/search?q=%ff", "/do/retry", "/do/now?item=x"),
+        400: (
+            "/cleanups?view=x",
+            "/events?type=x",
+            "/events?after=:x",
+            "/resources?q=%ff",
+            "/do/retry",
+            "/do/now?item=x",
+        ),
         404: ("/debug", "/do/x", "/r/default/x", "/r/default/%ff", "/holders?ns=x", "/do/end-leases", "/static/x"),
         409: ("/do/resume", "/do/release-brake", "/do/close-breaker"),
     }

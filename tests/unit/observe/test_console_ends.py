@@ -105,13 +105,6 @@ async def test_unclear_duration_holds_nothing(site):
             assert (page.status, page.links("/r/")) == (400, ["/r/default/a"]), typed
 
 
-async def test_hold_that_an_old_leader_made_endless_is_reported(site, monkeypatch):
-    await site.lease("a")
-    change_answers(monkeypatch, "ResourceService.Hold", lambda answer: answer.ClearField("timed"))
-    page = await site.confirm(await site.submit("/r/default/a", "/do/keep-for"))
-    assert (page.status, "held until somebody removes the hold" in page.text) == (409, True)
-
-
 async def test_each_state_has_the_name_of_the_command_line(site):
     for name in "due", "claimed", "dead":
         await orphan(site.api, name, name)

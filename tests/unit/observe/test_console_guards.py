@@ -121,9 +121,9 @@ async def test_reader_gets_no_actions(guarded, role, paths):
 
 async def test_operator_acts_only_within_grant(guarded):
     await log_in(guarded, "operator")
-    for path in *PAGES, "/holders?holder=h", "/search?q=s":
+    for path in *PAGES, "/holders?holder=h", "/resources?q=s":
         assert "secret" not in (await guarded.get(path)).body
-    assert (await guarded.get("/search")).links("/r/") == ["/r/default/uploads/1"]
+    assert (await guarded.get("/resources")).links("/r/") == ["/r/default/uploads/1"]
     assert guarded.status().access.refusals == ()
     with guarded.api.untouched():
         for path in "/r/default/secret/1", "/r/default/secret/2", "/do/hold?name=secret/1":
@@ -170,5 +170,5 @@ async def test_monitor_sees_no_name_of_a_resource(guarded):
     assert "cleanups of namespace default found nothing; if" in await status("monitor")
     assert "secret/" not in await status("monitor")
     await log_in(guarded, "monitor")
-    for path in (*PAGES, "/search?q=secret", "/metrics", "/readyz"):
+    for path in (*PAGES, "/resources?q=secret", "/metrics", "/readyz"):
         assert "secret/" not in (await guarded.get(path)).body, path

@@ -126,7 +126,6 @@ async def test_without_storage_the_recent_record_is_searched(site, monkeypatch):
     assert ("has no storage" in first.text, "are not on record" in first.text) == (True, True)
     assert names(first) + names(await site.get(first.links("later=")[0])) == ["a", "b", "c"]
     assert [names(await site.get(path)) for path in ("/", "/history")] == [["c", "b", "a"], ["c", "b"]]
-    assert names(await site.get("/search?q=a&later=:old")) == ["a"]
 
 
 async def test_unreadable_history_is_not_called_empty(site, recorded, monkeypatch):

@@ -32,11 +32,11 @@ def metric(site, name):
 
 async def test_a_kept_name_has_a_page_that_the_search_finds(site):
     await keep(site, "invoices/1")
-    for path in "/r/default/invoices/1", "/search?q=invoices/1":
+    for path in "/r/default/invoices/1", "/resources?q=invoices/1":
         text = (await site.get(path)).text
         assert "invoices/1 kept in namespace default" in text
         assert "--unkeep" in text
-    assert "only the whole name finds one" in (await site.get("/search?q=invoices")).text
+    assert "only the whole name finds one" in (await site.get("/resources?q=invoices")).text
     now = (await site.get("/")).text
     assert ("1 keep" in now, "Take the first lease" in now) == (True, False)
 
@@ -45,7 +45,7 @@ async def test_a_name_that_two_namespaces_kept_is_found_in_both(site):
     await site.api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace="media"))
     await keep(site, "a", "one")
     await keep(site, "a", "other", namespace="media")
-    assert (await site.get("/search?q=a")).links("/r/") == ["/r/default/a", "/r/media/a"]
+    assert (await site.get("/resources?q=a")).links("/r/") == ["/r/default/a", "/r/media/a"]
 
 
 async def test_a_kept_target_is_never_announced_as_deleted(site):

@@ -9,7 +9,7 @@ from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
-from tests.unit.api.erasing.site import CANCELLED, ERASED, PLANNED, WAITING, served
+from tests.unit.api.erasing.site import CANCELLED, ERASED, PLANNED, WAITING
 
 
 async def test_dry_run_changes_nothing_and_lists_what_would_go(site):
@@ -43,13 +43,6 @@ async def test_dry_run_is_refused_as_a_real_one(site):
 )
 async def test_bad_input_names_its_field(site, fields, field):
     assert (await site.refuse(**{"text": "unknown"} | fields)).startswith(f"INVALID_ARGUMENT: {field}")
-
-
-async def test_older_cluster_says_so(tmp_path):
-    async with served(tmp_path / "root", level=12) as site:
-        for method in "Erase", "CancelErasure":
-            said = await site.refuse("unknown", method)
-            assert said.startswith("FEATURE_NOT_ENABLED: erasing needs the upgrade of the cluster to be finished")
 
 
 async def test_i6_retry_never_marks_a_newer_thing(site):
