@@ -28,74 +28,65 @@ Example:
 """
 
 # This module re-exports the public names of `garbagetruck.client`, and must not depend on the cluster's code. It
-# imports each name at first use (PEP 562), so that `garbagetruck.cluster.machine` and other pure packages can be
-# imported without gRPC or the client. `base/forking.py` explains how importing the client avoids affecting other
-# libraries.
+# imports each name at its first use, so that `garbagetruck.cluster.machine` and other pure packages can be imported
+# without gRPC or the client. `base/forking.py` explains how importing the client avoids affecting other libraries.
 #
 # The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in
 # a checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
 
-from importlib import import_module
-
 from garbagetruck import installation  # noqa: F401  # importing this module checks the installation
-
-# This is not imported from `typing`, which would take a fifth of the run time of `garbagetruck --help`. Without the
-# annotation, editors that use Jedi would treat the imports below as dead code, and show no help for any of these names.
-TYPE_CHECKING: bool = False
-
-if TYPE_CHECKING:
-    from garbagetruck.client import (
-        AsyncTemporary,
-        Cleanup,
-        CleanupConflict,
-        DeadlineExceeded,
-        Erasure,
-        EventsLost,
-        GarbageTruckError,
-        Gone,
-        HostError,
-        HostInUse,
-        InvalidArgument,
-        KeptByOthers,
-        Lease,
-        LeaseEnded,
-        LeaseLost,
-        LeaseNotFound,
-        LeaseRequest,
-        Lost,
-        NotErased,
-        NotFound,
-        OutcomeUnknown,
-        PermissionDenied,
-        PreconditionFailed,
-        QuotaExceeded,
-        Refused,
-        ResourceBeingCleaned,
-        ResourceNotFound,
-        ServerFault,
-        Session,
-        SessionEnded,
-        SessionLost,
-        SyncLease,
-        SyncSession,
-        SyncTruck,
-        TargetInUse,
-        TargetOverlaps,
-        Task,
-        Temporary,
-        Tls,
-        Truck,
-        Unauthenticated,
-        Unavailable,
-        connect,
-        connect_sync,
-        erase,
-        host_id,
-        take_over,
-        temp_dir,
-        temp_file,
-        use,
-    )
+lazy from garbagetruck.client import (
+    AsyncTemporary,
+    Cleanup,
+    CleanupConflict,
+    DeadlineExceeded,
+    Erasure,
+    EventsLost,
+    GarbageTruckError,
+    Gone,
+    HostError,
+    HostInUse,
+    InvalidArgument,
+    KeptByOthers,
+    Lease,
+    LeaseEnded,
+    LeaseLost,
+    LeaseNotFound,
+    LeaseRequest,
+    Lost,
+    NotErased,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    PreconditionFailed,
+    QuotaExceeded,
+    Refused,
+    ResourceBeingCleaned,
+    ResourceNotFound,
+    ServerFault,
+    Session,
+    SessionEnded,
+    SessionLost,
+    SyncLease,
+    SyncSession,
+    SyncTruck,
+    TargetInUse,
+    TargetOverlaps,
+    Task,
+    Temporary,
+    Tls,
+    Truck,
+    Unauthenticated,
+    Unavailable,
+    connect,
+    connect_sync,
+    erase,
+    host_id,
+    take_over,
+    temp_dir,
+    temp_file,
+    use,
+)
 
 __all__ = [
     "AsyncTemporary",
@@ -153,23 +144,7 @@ __all__ = [
 
 __version__ = "0.9.0"
 
-_CLIENT_NAMES = frozenset(__all__) - {"__version__"}
-
-
-def _import_public_name(name: str) -> object:
-    """Import and cache a public name of the client. Raise `AttributeError` for any other name."""
-    if name not in _CLIENT_NAMES:
-        message = f"module {__name__!r} has no attribute {name!r}"
-        raise AttributeError(message)
-    value: object = getattr(import_module("garbagetruck.client"), name)
-    globals()[name] = value
-    return value
-
-
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept misspelled names
-    __getattr__ = _import_public_name
-
 
 def __dir__() -> list[str]:
-    """List all public names, including those that have not been imported yet."""
+    """List only the public names."""
     return sorted(__all__)

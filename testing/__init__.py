@@ -10,28 +10,12 @@ clocks.
 PYTEST_DONT_REWRITE: this marker keeps pytest from warning if `conftest.py` imports `Cluster` before naming the plug-in.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
 from garbagetruck.testing.messages import Attempt, ClusterError
 
-if TYPE_CHECKING:
-    from garbagetruck.testing.cluster import Cluster
-    from garbagetruck.testing.functions import Task
+# These are imported at their first use, so that the test node's process does not have to import the client.
+lazy from garbagetruck.testing.cluster import Cluster
+lazy from garbagetruck.testing.functions import Task
 
 __all__ = ["Attempt", "Cluster", "ClusterError", "Task"]
 
 pytest_plugins = ["garbagetruck.testing.fixtures"]
-
-_MODULES = {"Cluster": "cluster", "Task": "functions"}
-
-
-def _import_public_name(name: str) -> object:
-    """Import `Cluster` or `Task` at first use, so that the test node's process does not have to import the client."""
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
-
-
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept misspelled names
-    __getattr__ = _import_public_name

@@ -82,7 +82,8 @@ class Stubs:
     """The gRPC stubs for all services of one node."""
 
     def __init__(self, channel: "grpc.aio.Channel") -> None:
-        from garbagetruck.v1 import (  # These modules import gRPC, which is loaded lazily.
+        # These modules import gRPC. A `lazy import` could be resolved too early, by a tool that inspects modules.
+        from garbagetruck.v1 import (
             access_pb2_grpc,
             cleanup_pb2_grpc,
             cluster_pb2_grpc,

@@ -16,9 +16,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from functools import cache
-from importlib import import_module
 from itertools import count
 from pathlib import Path
+lazy from urllib.request import url2pathname
 
 from garbagetruck.base import mounts, nfs, pods
 from garbagetruck.base.commands import format_words
@@ -67,7 +67,7 @@ def parse_location(location: object, field: str) -> str:
     if text.startswith(URL_STARTS):
         return text
     if text.startswith("file:///"):
-        text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
+        text = url2pathname(text.removeprefix("file://"))
     elif "://" in text or is_object_target(text):  # A URL looks like a target once `Path` has dropped a slash.
         shown = text.partition("?")[0]  # A query may be a signature.
         remedy = advise_on_url(text) or "give one of those"
