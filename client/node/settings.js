@@ -1,7 +1,6 @@
 // The settings of a connection, from the arguments of `connect` and the command line's variables.
 "use strict";
 
-const fs = require("node:fs");
 const path = require("node:path");
 const { CALL, FLAG, TEXT, checkOptions, isRecord } = require("./arguments");
 const { invalid } = require("./error");
@@ -26,7 +25,9 @@ function settingsOf(given, options) {
   if (!endpoints.every((each) => Number(/^[^/\s]+:([1-9]\d*)$/.exec(each)?.[1]) < 2 ** 16)) {
     throw invalid("endpoints", "must be host:port, or several separated by commas");
   }
-  if (token === undefined && tokenFile === undefined) [token, tokenFile] = [variable("token"), variable("token_file")];
+  if (token === undefined && tokenFile === undefined) {
+    [token, tokenFile] = [process.env.GARBAGETRUCK_TOKEN || undefined, variable("token_file")];
+  }
   const variables = files((name) => variable(`tls_${name}`));
   tls ??= Object.values(variables).some(Boolean) && variables;
   if (isRecord(tls)) checkOptions(tls, { authority: TEXT, certificate: TEXT, key: TEXT });
@@ -42,23 +43,25 @@ function settingsOf(given, options) {
 
 function readFlag(variable, whenUnset) {
   const text = readVariable(variable) ?? "";
-  if (!text.trim()) return whenUnset;
-  if (/^(1|true|yes|on)$/i.test(text.trim())) return true;
-  if (/^(0|false|no|off)$/i.test(text.trim())) return false;
+  if (!text) return whenUnset;
+  if (/^(1|true|yes|on)$/i.test(text)) return true;
+  if (/^(0|false|no|off)$/i.test(text)) return false;
   throw invalid(variable, `is ${JSON.stringify(text)}; write 1 or 0`);
 }
 
-/** A variable's value without the quotes and whitespace that an env file leaves. An existing path stays as it is. */
+/** Refuses what an env file may leave around a value, because that would name another namespace or folder. */
 function readVariable(name) {
   const text = process.env[name] ?? "";
-  const plain = unquote(text);
-  const isExactPath = plain !== text && fs.existsSync(text);
-  return (isExactPath ? text : plain) || undefined;
+  const problem = describeSurroundings(text);
+  if (problem) throw invalid(name, `${problem}; correct it where it is set, such as in an env file`);
+  return text || undefined;
 }
 
-/** Removes the whitespace around the text, and then one pair of quotes. */
-function unquote(text) {
-  return text.trim().replace(/^(["'])(.*)\1$/s, "$2");
+/** It never shows the value, which may be a secret. */
+function describeSurroundings(text) {
+  if (/^["']/.test(text)) return `has quotes in its value (${text[0]}…${text[0]})`;
+  if (/[\r\n]$/.test(text)) return `has a line end in its value (…${text.endsWith("\r") ? "\\r" : "\\n"})`;
+  return text === text.trim() ? "" : "has spaces around its value";
 }
 
-module.exports = { VARIABLES, readVariable, settingsOf, unquote };
+module.exports = { VARIABLES, readVariable, settingsOf };

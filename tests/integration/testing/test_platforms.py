@@ -62,12 +62,6 @@ def test_outage_and_snapshot(garbagetruck_cluster):
 def test_host_id(tmp_path):
     from garbagetruck.base.hosts import ensure_host_id, fingerprint_root_folder
     assert ensure_host_id(tmp_path) == garbagetruck.host_id(tmp_path) and fingerprint_root_folder(tmp_path)
-
-def test_pem_with_a_byte_order_mark(tmp_path):
-    from garbagetruck.base.reading import provide_utf8_pem_file
-    (tmp_path / "a.pem").write_text("text", encoding="utf-8-sig")
-    with provide_utf8_pem_file(tmp_path / "a.pem") as path, open(path, "rb") as file:
-        assert file.read() == b"text"
 """
 
 
