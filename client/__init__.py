@@ -43,7 +43,9 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Lease, Lost
-from garbagetruck.client.records import (
+from garbagetruck.client.records.erasure import Erasure, ErasureState, ErasureTarget
+from garbagetruck.client.records.history import History, HistoryCause, HistoryGap, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.leases import (
     Claim,
     Cleanup,
     CleanupOutcome,
@@ -61,8 +63,6 @@ from garbagetruck.client.records import (
     SessionState,
     Verdict,
 )
-from garbagetruck.client.records.erasure import Erasure, ErasureState, ErasureTarget
-from garbagetruck.client.records.history import History, HistoryCause, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AbsentHost,
     AcceptedStores,

@@ -14,13 +14,11 @@ the class of its gRPC status code, so it is never treated as less serious. This 
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from garbagetruck.base.printing import printable, without_tickets
-
-if TYPE_CHECKING:
-    from garbagetruck.client.records.erasure import Erasure
-    from garbagetruck.client.records.story import Obstacle
+lazy from garbagetruck.client.records.erasure import Erasure
+lazy from garbagetruck.client.records.story import Obstacle
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,7 @@ class GarbageTruckError(Exception):
         self.metadata: Mapping[str, str] = dict(metadata)  # a plain dict, so that the error can be pickled
         """Further details from the server, such as the leader's endpoint."""
         self.advice = metadata.get("advice", "")
-        """The command that the server recommends, such as "namespace set". Empty if none, or before version 0.4."""
+        """The command that the server recommends, such as "namespace set". Empty if none."""
         self.retry_after_s = retry_after_s
         """How many seconds the server recommends waiting before a retry, or None if it made no recommendation."""
         self.violations = violations
@@ -305,7 +303,7 @@ class NotErased(PreconditionFailed):
         obstacles: What it waits for.
     """
 
-    def __init__(self, message: str, *, erasure: "Erasure | None" = None, **details: Any) -> None:
+    def __init__(self, message: str, *, erasure: Erasure | None = None, **details: Any) -> None:
         super().__init__(message, **details)
         self.erasure = erasure
         """The erasure as it was last seen."""
@@ -335,10 +333,6 @@ class PermissionDenied(Refused):
 
 class Unauthenticated(Refused):
     """The cluster did not accept the client's token or certificate, or the client sent none."""
-
-
-# The next two classes each have two base classes. Version 0.5 raised one base class and version 0.6 raised the other,
-# so `except` clauses that were written for either version keep working.
 
 
 class LeasedByOtherTenant(PermissionDenied, TargetInUse):

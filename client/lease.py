@@ -14,7 +14,7 @@ from typing import override
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.errors import LeaseLost
-from garbagetruck.client.records import CleanupArgument, LeaseState, LeaseSummary
+from garbagetruck.client.records.leases import CleanupArgument, LeaseState, LeaseSummary
 from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.v1 import lease_pb2
 

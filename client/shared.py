@@ -36,8 +36,8 @@ from garbagetruck.client.connection.process import (
 from garbagetruck.client.connection.tracebacks import short_traceback
 from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.observer import OBSERVERS
-from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.records.erasure import Erasure
+from garbagetruck.client.records.leases import NOTHING, Duration
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TTL_S_DEFAULT, TemporaryCalls
 from garbagetruck.client.temporary.blocks import Temporary

@@ -35,8 +35,8 @@ from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.foreground import make_blocking_until_signal
 from garbagetruck.client.lease import HeldLease, Lease, Lost
-from garbagetruck.client.records import NOTHING, CleanupArgument, Duration
 from garbagetruck.client.records.erasure import Erasure
+from garbagetruck.client.records.leases import NOTHING, CleanupArgument, Duration
 from garbagetruck.client.session import Session
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World

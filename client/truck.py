@@ -15,13 +15,6 @@ from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
 from garbagetruck.client.calls.targets import Inspection, inspect_targets
-from garbagetruck.client.connection import (
-    UNKNOWN_INCARNATION,
-    CallBackoff,
-    Connection,
-    Incarnation,
-    incarnation_from_response,
-)
 from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
@@ -31,6 +24,13 @@ from garbagetruck.client.connection.caller import (
     to_read_consistency,
     to_seconds,
 )
+from garbagetruck.client.connection.connection import (
+    UNKNOWN_INCARNATION,
+    CallBackoff,
+    Connection,
+    Incarnation,
+    incarnation_from_response,
+)
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, resolve_fail_fast_setting
@@ -38,8 +38,8 @@ from garbagetruck.client.erasing.calls import Erasing
 from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
-from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.records.erasure import Erasure
+from garbagetruck.client.records.leases import Duration, OneCleanup
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records.translate import (
     cluster_status_from_response,
@@ -51,7 +51,7 @@ from garbagetruck.client.session import Session
 from garbagetruck.client.temporary import TemporaryCalls
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.state import BlockState
-from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
+from garbagetruck.client.worker.protocol import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.worker.tasks import Function
 from garbagetruck.client.world import World, real_world
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
@@ -299,7 +299,6 @@ class Truck(Leases, TemporaryCalls, Openable):
         Raises:
             PermissionDenied: A target lies outside your grant.
             InvalidArgument: A cleanup names an unknown handler.
-            FeatureNotBuilt: The node is older than version 0.3.
         """
         return await inspect_targets(self._caller, cleanups, timeout, names_only=names_only)
 

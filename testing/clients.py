@@ -17,7 +17,7 @@ from garbagetruck.client.calls.leases import HeldLeases
 from garbagetruck.client.connection.process import PROCESS
 from garbagetruck.client.observer import Observer
 from garbagetruck.client.session import Session
-from garbagetruck.client.worker import Offer
+from garbagetruck.client.worker.protocol import Offer
 
 BEAT_S_MAX = 30.0
 CLOSED_POLL_S = 0.05

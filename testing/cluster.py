@@ -18,7 +18,7 @@ from typing import Any, Self
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client.errors import invalid
 from garbagetruck.client.observer import OBSERVERS
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.shared import SHARED
 from garbagetruck.testing import messages

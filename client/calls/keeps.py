@@ -13,10 +13,9 @@ from collections import OrderedDict
 from contextlib import suppress
 from dataclasses import dataclass
 
-from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.connection import CallBackoff, Reply
 from garbagetruck.client.errors import (
-    FeatureNotBuilt,
     GarbageTruckError,
     MemoryLow,
     NamespaceNotFound,
@@ -25,7 +24,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
 )
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import CleanupArgument
+from garbagetruck.client.records.leases import CleanupArgument
 from garbagetruck.client.records.translate import build_cleanup_message, parse_cleanup_argument
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
 from garbagetruck.v1.lease_pb2 import GetLeaseRequest
@@ -207,8 +206,6 @@ class Keeps:
                 if reply.message.token:
                     kept.token = reply.message.token
                     kept.lease_id = ""
-        except FeatureNotBuilt:
-            pass
         except GarbageTruckError as error:
             if isinstance(error, (*TEMPORARY_REFUSALS, NamespaceNotFound)) or not isinstance(error, Refused):
                 return False

@@ -21,7 +21,6 @@ from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
-from garbagetruck.client.connection import Reply, choose_error_to_raise, parse_batch_item_errors
 from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
@@ -32,7 +31,8 @@ from garbagetruck.client.connection.caller import (
     to_read_consistency,
     to_seconds,
 )
-from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
+from garbagetruck.client.connection.coalescing import ACQUIRE, RELEASE, RENEW, Acquired, send
+from garbagetruck.client.connection.connection import Reply, choose_error_to_raise, parse_batch_item_errors
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
@@ -45,7 +45,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import (
+from garbagetruck.client.records.leases import (
     NOTHING,
     CleanupArgument,
     Duration,
@@ -154,8 +154,7 @@ class Leases(ShortTracebacks):
             unkeep: Undo earlier keeps of the cleanup's targets, so that they are cleaned after the last lease. "all"
                 also undoes keeps that were made under other resource names.
             generation: Fail unless the resource is still in this `Lease.generation`, and no part of it can have been
-                deleted. Use it with `existing` to get a resource back after an expiry. Check the new lease's
-                `generation`, because a node of version 0.2 ignores this argument.
+                deleted. Use it with `existing` to get a resource back after an expiry.
 
         Returns:
             The new lease.
@@ -260,9 +259,6 @@ class Leases(ShortTracebacks):
 
         Returns:
             For each request, in order, its error or None.
-
-        Raises:
-            FeatureNotBuilt: The node is older than version 0.3.
         """
         errors: list[GarbageTruckError | None] = [None] * len(requests)
         for start, items in split_into_batches(await self._fill_in_holders(requests, timeout)):
@@ -788,8 +784,6 @@ class LeaseCalls(Service):
     """Builds and sends the lease mutations of one namespace. Each raises the same errors as its method in `Leases`."""
 
     async def acquire(self, item: lease_pb2.AcquireItem, timeout: float | None) -> Reply[Acquired]:
-        if field := _find_field_unknown_to_old_nodes(item):
-            timeout = await self._caller.require_feature_level(ITEM_FIELDS_LEVEL, field, timeout)
         if not item.request_id:
             item.request_id = self._caller.world.new_request_id()
         return await send(self._caller, ACQUIRE, item, timeout)
@@ -798,8 +792,6 @@ class LeaseCalls(Service):
         self, items: Sequence[lease_pb2.AcquireItem], timeout: float | None, *, request_id: str = ""
     ) -> Reply[lease_pb2.BatchAcquireResponse]:
         """Acquire one batch of leases, as produced by `split_into_batches`."""
-        if field := _find_batch_field_unknown_to_old_nodes(items):
-            timeout = await self._caller.require_feature_level(ITEM_FIELDS_LEVEL, field, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.lease.BatchAcquire,
             timeout,
@@ -952,24 +944,3 @@ def _build_item(
                 # A map field cannot be assigned. For an invalid value, `build_message` raises a clear error.
                 item.MergeFrom(build_message(at, lease_pb2.AcquireItem, **{name: value}))
     return item
-
-
-def _find_field_unknown_to_old_nodes(item: lease_pb2.AcquireItem) -> str:
-    """Return the name of a field that is set in the item and that older nodes would ignore, or "" if there is none.
-
-    Such fields need a cluster whose feature level (the version that all nodes support) is at least `ITEM_FIELDS_LEVEL`.
-    """
-    if item.cleanups:
-        return "a list of cleanups"
-    return "existing" if item.existing else ""
-
-
-def _find_batch_field_unknown_to_old_nodes(items: Sequence[lease_pb2.AcquireItem]) -> str:
-    """Return the name of a field that is set in any item and that older nodes would ignore, or "" if there is none."""
-    names = set()
-    for item in items:
-        if name := _find_field_unknown_to_old_nodes(item):
-            names.add(name)
-        elif item.request_id:
-            names.add("an item's request_id")
-    return max(names, default="")  # Any name would do for the error message. `max` makes the choice deterministic.

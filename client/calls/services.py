@@ -9,13 +9,12 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.base.namespace_settings import SETTINGS
 from garbagetruck.base.references import PlacePreview
-from garbagetruck.client.connection import Reply, parse_batch_item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
-from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
-from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import (
+from garbagetruck.client.connection.connection import Reply, parse_batch_item_errors
+from garbagetruck.client.errors import FieldViolation, GarbageTruckError, InvalidArgument, invalid
+from garbagetruck.client.records.history import History, HistoryCause, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.leases import (
     NOTHING,
     CleanupOutcome,
     Duration,
@@ -25,7 +24,6 @@ from garbagetruck.client.records import (
     SessionRecord,
     Verdict,
 )
-from garbagetruck.client.records.history import History, HistoryCause, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AcceptedStores,
     Brake,
@@ -48,13 +46,7 @@ from garbagetruck.client.records.translate import (
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
-END_WAIT_LEVEL = 10
-"""The lowest feature level that supports `Cleanups.resume(end_wait=True)`."""
-IF_SILENT_LEVEL = 12
-"""The lowest feature level that supports `Sessions.close(if_silent=True)`."""
 PAGE_ROWS_MAX = 1_000
-
-logger = get_client_logger("cleanups")
 
 
 @hide_attributes("call_open", "call_renew")
@@ -137,7 +129,7 @@ class Sessions(Service):
     async def _close_if_silent(self, session_id: str, timeout: float | None) -> int:
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSilentSession,
-            await self._caller.require_feature_level(IF_SILENT_LEVEL, "if_silent", timeout),
+            timeout,
             session_pb2.CloseSilentSessionRequest,
             session_id=session_id,
             actor=user_at_host(),
@@ -280,17 +272,7 @@ class Resources(Service):
             page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
-
-        Raises:
-            FeatureNotBuilt: `search` was given, and the node is older than version 0.3.
         """
-
-        def parse_resources(answer: Reply[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
-            page = answer.message
-            if search and page.resources and not page.searched:  # An older node ignores `search`, and lists everything.
-                raise FeatureNotBuilt(f"node {page.header.node_id} cannot search; upgrade it to version 0.3")
-            return records_from_messages(Resource, page.resources)
-
         return self._caller.build_listing(
             lambda stubs: stubs.resource.ListResources,
             timeout,
@@ -302,7 +284,7 @@ class Resources(Service):
                 labels=labels,
                 search=search,
             ),
-            parse_resources,
+            lambda answer: records_from_messages(Resource, answer.message.resources),
             page_size,
         )
 
@@ -335,8 +317,6 @@ class Resources(Service):
             ResourceBeingCleaned: The resource's cleanup has already started.
             HoldConflict: The resource has a hold with this id and a different reason.
             QuotaExceeded: The resource has too many holds.
-            FeatureNotEnabled: `duration` was given, and a node of the cluster is too old for it.
-            GarbageTruckError: A node older than version 0.4 ignored `duration`, and placed the hold without an end.
         """
         duration_ms = 0 if duration is None else to_milliseconds(duration, "duration")
         if duration is not None and duration_ms <= 0:
@@ -350,14 +330,7 @@ class Resources(Service):
             reason=reason,
             duration_ms=duration_ms,
         )
-        placed = answer.message
-        if duration_ms and not placed.timed:
-            raise GarbageTruckError(
-                f"hold {placed.hold_id} was placed without an end, because node {placed.header.node_id} is older than "
-                "version 0.4; remove the hold yourself when you no longer need it",
-                metadata={"hold_id": placed.hold_id},
-            )
-        return placed.hold_id
+        return answer.message.hold_id
 
     async def unhold(self, resource: str, hold_id: str, *, timeout: float | None = None) -> None:
         """Remove a hold from a resource.
@@ -576,7 +549,6 @@ class Cleanups(Service):
 
         Raises:
             PreconditionFailed: The node has no storage, or the storage refused the request.
-            FeatureNotBuilt: The node is older than version 0.3, or `causes` was given and the node is older than 0.4.
         """
         if limit is not None and limit < 1:
             raise invalid("limit", f"is {limit}; give at least 1, or None for every match")
@@ -591,28 +563,21 @@ class Cleanups(Service):
             raise invalid("causes", f"is {causes!r}; give a list of HistoryCause") from error
         while True:
             page_size = PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows))
-            try:
-                answer = await self._caller.read(
-                    lambda stubs: stubs.cleanup.ListHistory,
-                    timeout,
-                    history_pb2.ListHistoryRequest,
-                    all_namespaces=all_namespaces,
-                    resource=resource,
-                    name_prefix=name_prefix,
-                    target=target,
-                    outcomes=outcome_values,
-                    causes=[history_pb2.HistoryCause.Value(f"HISTORY_CAUSE_{name}") for name in names],
-                    since_wall_ms=_to_wall_ms(since),
-                    until_wall_ms=_to_wall_ms(until),
-                    page_size=page_size,
-                    page_token=page_token,
-                )
-            except FeatureNotBuilt as error:
-                raise FeatureNotBuilt(
-                    "the node has no history; upgrade it to version 0.3, or use another node"
-                ) from error
-            if names and not answer.message.with_causes:
-                raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or use another node")
+            answer = await self._caller.read(
+                lambda stubs: stubs.cleanup.ListHistory,
+                timeout,
+                history_pb2.ListHistoryRequest,
+                all_namespaces=all_namespaces,
+                resource=resource,
+                name_prefix=name_prefix,
+                target=target,
+                outcomes=outcome_values,
+                causes=[history_pb2.HistoryCause.Value(f"HISTORY_CAUSE_{name}") for name in names],
+                since_wall_ms=_to_wall_ms(since),
+                until_wall_ms=_to_wall_ms(until),
+                page_size=page_size,
+                page_token=page_token,
+            )
             page = record_from_message(History, answer.message)
             rows += page.rows
             page_token = page.next_page_token
@@ -637,27 +602,11 @@ class Cleanups(Service):
         Args:
             within: How far to look ahead.
             labels: Only cleanups of resources that have all these labels.
-            with_timers: Include resources that are still leased, if their timer or ticket runs out in time. A node
-                older than version 0.4 omits them, and the client logs a warning.
+            with_timers: Include resources that are still leased, if their timer or ticket runs out in time.
             page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
-
-        Raises:
-            FeatureNotBuilt: `labels` was given, and the node is older than version 0.4.
         """
-
-        def parse_cleanups(answer: Reply[cleanup_pb2.PreviewResponse]) -> tuple[PendingCleanup, ...]:
-            page = answer.message
-            if labels and not all(each.HasField("expected_end") for each in page.cleanups):
-                raise FeatureNotBuilt(f"node {page.header.node_id} cannot preview by label; upgrade it to version 0.4")
-            if with_timers and not page.with_timers and not page.next_page_token:
-                logger.warning(
-                    "node %s is older than version 0.4, so the preview omits resources whose timers will expire",
-                    page.header.node_id,
-                )
-            return records_from_messages(PendingCleanup, page.cleanups)
-
         return self._caller.build_listing(
             lambda stubs: stubs.cleanup.Preview,
             timeout,
@@ -668,7 +617,7 @@ class Cleanups(Service):
                 with_timers=with_timers,
                 labels=dict(labels or {}),
             ),
-            parse_cleanups,
+            lambda answer: records_from_messages(PendingCleanup, answer.message.cleanups),
             page_size,
             places=lambda page: records_from_messages(PlacePreview, page.places),
         )
@@ -877,10 +826,7 @@ class Cleanups(Service):
 
         Raises:
             NotPaused: There is no pause, brake or wait to end.
-            FeatureNotEnabled: `end_wait` was given, and a node of the cluster is too old for it.
         """
-        if end_wait:  # An older node would ignore the field, and lift a pause instead.
-            timeout = await self._caller.require_feature_level(END_WAIT_LEVEL, "end_wait", timeout)
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Resume,
             timeout,
@@ -1076,13 +1022,7 @@ class Namespaces(Service):
             NamespaceChanged: The namespace has another revision than `revision`.
             InvalidArgument: A setting is out of range.
             QuotaExceeded: The cluster has too many namespaces.
-            FeatureNotEnabled: A node of the cluster is too old for one of the settings.
         """
-        sections = {"limits": limits, "cleanup": cleanup, "brake": brake}
-        for each in SETTINGS:
-            is_given = getattr(sections[each.section], each.field, None) is not None
-            if is_given and each.level is not None:
-                timeout = await self._caller.require_feature_level(each.level, each.field, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.namespace.Set,
             timeout,

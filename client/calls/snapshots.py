@@ -94,7 +94,6 @@ class Snapshots(Service):
             StorageAbsent: The node has no storage configured.
             StorageRefused: The storage refused the request.
             MemberNotFound: There is no node with this id.
-            FeatureNotEnabled: A node of the cluster is too old for this call.
             Unavailable: The node or the storage is unreachable, or the snapshot could not be taken.
         """
         if not member_id:

@@ -9,8 +9,8 @@ from itertools import compress
 from typing import NamedTuple
 
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
-from garbagetruck.client.records import Cleanup, OneCleanup
+from garbagetruck.client.errors import ServerFault
+from garbagetruck.client.records.leases import Cleanup, OneCleanup
 from garbagetruck.client.records.translate import parse_cleanup_argument, write_cleanup_to_message
 from garbagetruck.v1 import resource_pb2
 
@@ -86,15 +86,12 @@ async def inspect_targets(
     sent = list(compress(cleanups, is_sendable))
     while len(inspection) < len(sent):
         request = _build_request(sent[len(inspection) : len(inspection) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
-        try:
-            answer = await caller.connection.call(
-                lambda stubs: stubs.resource.InspectTargets,
-                request,
-                timeout_s=caller.resolve_timeout_s(timeout),
-                mutates=False,
-            )
-        except FeatureNotBuilt as error:
-            raise FeatureNotBuilt("the node cannot inspect targets; upgrade every node to version 0.3") from error
+        answer = await caller.connection.call(
+            lambda stubs: stubs.resource.InspectTargets,
+            request,
+            timeout_s=caller.resolve_timeout_s(timeout),
+            mutates=False,
+        )
         _append_target_results(inspection, answer.message)
     answers = iter(inspection.copy())
     inspection[:] = [next(answers) if was_sent else _INVALID_UTF8 for was_sent in is_sendable]

@@ -4,10 +4,9 @@ Every mutation gets a request id. A value that protobuf cannot store, such as a 
 UTF-8, raises `InvalidArgument` with the field's name. The server validates all other limits.
 """
 
-import asyncio
 import datetime as dt
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any, Protocol, Self, cast
@@ -16,22 +15,12 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.references import PlacePreview
-from garbagetruck.client.connection import Connection, Reply, Unary
-from garbagetruck.client.connection.process import refuse_if_forked
+from garbagetruck.client.connection.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
-from garbagetruck.client.errors import (
-    DeadlineExceeded,
-    FeatureNotBuilt,
-    FeatureNotEnabled,
-    OutcomeUnknown,
-    Unauthenticated,
-    Unavailable,
-    invalid,
-)
+from garbagetruck.client.errors import DeadlineExceeded, OutcomeUnknown, Unavailable, invalid
 from garbagetruck.client.world import World, default_holder_name
-from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
+from garbagetruck.v1 import access_pb2, header_pb2
 
 INTEGER_RANGES: Mapping[int, tuple[int, int]] = {
     FieldDescriptor.TYPE_INT32: (-(1 << 31), (1 << 31) - 1),
@@ -137,23 +126,9 @@ class Listing[ItemT](ShortTracebacks):
 
     Iterate over it with `async for` to get all items, or call `page` to get one page at a time. Errors are raised when
     a page is fetched, not when the listing is created.
-
-    `fetch` is another name for the argument `fetch_page`.
     """
 
-    def __init__(
-        self,
-        fetch_page: Callable[[int, str], Awaitable[Page[ItemT]]] | None = None,
-        page_size: int | None = None,
-        *,
-        fetch: Callable[[int, str], Awaitable[Page[ItemT]]] | None = None,
-    ) -> None:
-        if fetch_page is None:
-            fetch_page = fetch
-        elif fetch is not None:
-            raise TypeError("Listing takes either fetch_page or fetch, but not both")
-        if fetch_page is None or page_size is None:
-            raise TypeError("Listing needs fetch_page and page_size")
+    def __init__(self, fetch_page: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
         self._fetch_page = fetch_page
         self._page_size = page_size
 
@@ -266,31 +241,6 @@ class Caller:
         """Return `timeout` in seconds, or the default timeout if it is None."""
         return self.timeout_s if timeout is None else to_seconds(timeout, "timeout")
 
-    async def require_feature_level(self, level: int, feature: str, timeout: float | None) -> float:
-        """Raise `FeatureNotEnabled` unless all nodes support at least version `level` of the cluster's features.
-
-        `feature` names a request field that needs this version. Without the check, an older node would silently ignore
-        that field. Return the seconds that are left of `timeout`.
-        """
-        refuse_if_forked()
-        within_s = self.resolve_timeout_s(timeout)
-        if (self.connection.feature_level or 0) >= level:
-            return within_s
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + within_s
-        try:
-            response = await self._read_before_mutation(
-                lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
-            )
-        except Unauthenticated:
-            # A node that enforces access control is new enough to support the field, so the check passes. The actual
-            # call will be refused too, but must still be sent: it shows the cluster that the holder is running (I12).
-            return deadline - loop.time()
-        if response.header.feature_level < level:
-            voters = [each for each in response.members if each.role != cluster_pb2.MEMBER_ROLE_LEARNER]
-            raise FeatureNotEnabled(f"{feature} needs feature level {level}; {format_feature_level_advice(voters)}")
-        return deadline - loop.time()
-
     def set_default_holder(self, holder: str) -> None:
         """Set the default holder name for all later calls and blocks. `lease exec --holder` uses this."""
         self._holder = holder
@@ -300,27 +250,16 @@ class Caller:
         if not self._holder:
             allowed: Sequence[str] = ()
             if self.connection.has_credentials:
-                with suppress(FeatureNotBuilt):
-                    who = await self._read_before_mutation(
-                        lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest
-                    )
-                    allowed = who.grant.holders
+                try:
+                    who = await self.read(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
+                except (DeadlineExceeded, OutcomeUnknown) as error:
+                    # The mutation that needs the name has certainly not been applied.
+                    raise Unavailable(error.message) from error
+                allowed = who.message.grant.holders
             names = [each[:-1] + default_holder_name() for each in allowed if each.endswith("*")]
             candidates = names or allowed
             self._holder = next(iter(candidates), default_holder_name())
         return self._holder
-
-    async def _read_before_mutation[RequestT, ResponseT](
-        self, select: Unary[RequestT, ResponseT], timeout: float | None, make: Callable[[], RequestT]
-    ) -> ResponseT:
-        """Send a read that must precede a mutation, and return its response.
-
-        A timeout is raised as `Unavailable`, because the mutation has certainly not been applied.
-        """
-        try:
-            return (await self.read(select, timeout, make)).message
-        except (DeadlineExceeded, OutcomeUnknown) as error:
-            raise Unavailable(error.message) from error
 
 
 class Service(ShortTracebacks):

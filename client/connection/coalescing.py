@@ -19,8 +19,8 @@ from typing import Any
 from google.rpc.status_pb2 import Status
 
 from garbagetruck.client import errors
-from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, choose_error_to_raise
 from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.connection import LAST_ATTEMPT_S_MIN, Reply, choose_error_to_raise
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.connection.process import refuse_if_forked
@@ -37,11 +37,6 @@ WAIT_S_MAX = 0.02
 """The longest time that a call waits for an earlier batch to finish."""
 WAIT_SHARE_MAX = 0.1
 """The largest fraction of its timeout that a call spends waiting for an earlier batch."""
-ITEM_FIELDS_LEVEL = 7
-"""The lowest feature level that supports `existing`, `cleanups` and per-item request ids.
-
-Older nodes silently ignore these fields of an acquire.
-"""
 
 Options = tuple[tuple[str, object], ...]
 """The request fields that apply to every item of a batch, as (name, value) pairs."""
@@ -62,8 +57,6 @@ class BatchedCall[ResponseT]:
 
     Its second argument is the number of items.
     """
-    feature_level: int = 0
-    """The lowest feature level at which these calls can be batched."""
 
 
 @dataclass(slots=True)
@@ -102,7 +95,6 @@ ACQUIRE: BatchedCall[Acquired] = BatchedCall(
     "items",
     lambda item: {field.name: value for field, value in item.ListFields()},
     _split_acquire_batch_response,
-    ITEM_FIELDS_LEVEL,
 )
 RENEW: BatchedCall[lease_pb2.RenewResponse] = BatchedCall(
     "Renew",
@@ -133,9 +125,8 @@ async def send[ResponseT](
     """
     refuse_if_forked()
     within_s = caller.resolve_timeout_s(timeout)
-    level = caller.connection.feature_level
     size_bytes = len(item) if isinstance(item, str) else item.ByteSize()
-    if alone or size_bytes > ITEM_BYTES_MAX or (level is not None and level < kind.feature_level):
+    if alone or size_bytes > ITEM_BYTES_MAX:
         return await _send_unary(caller, kind, item, within_s, options)
     key = (asyncio.get_running_loop(), kind, within_s, options)
     lane: _Lane | None = caller.lanes.get(key)
@@ -265,7 +256,7 @@ class _Lane:
         deadline = self._loop.time() + within_s
         try:
             reply = await self._send_batch(calls, within_s)
-        except errors.InvalidArgument, errors.FeatureNotEnabled:  # One malformed id fails the whole batch.
+        except errors.InvalidArgument:  # One malformed id fails the whole batch.
             for call in calls:
                 if not call.result.done():
                     self._start_sending([call], deadline - self._loop.time())
@@ -281,7 +272,6 @@ class _Lane:
     async def _send_batch(self, calls: list[_Call], within_s: float) -> Reply[Any]:
         caller = self._caller
         kind = self._kind
-        within_s = await caller.require_feature_level(kind.feature_level, "coalescing", within_s)
         fields = {kind.items_field: [each.item for each in calls], **dict(self._options)}
         make = getattr(lease_pb2, f"Batch{kind.method}Request")
         request = caller.build_request(make, request_id=caller.world.new_request_id(), **fields)

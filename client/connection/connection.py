@@ -10,6 +10,7 @@ until the next restore. An *empty* node has no cluster state yet, for example be
 - A reply includes the send time of the attempt that was answered, because a lease's TTL counts from then (I1).
 - Once an incarnation has answered, nodes of earlier incarnations are treated as unavailable.
 - An empty node's response to a read is used only if no other node answers.
+- A response from a cluster below `FEATURE_LEVEL_MIN` is treated as lost, unless the call is about the cluster itself.
 
 This module does not interpret the messages, apart from their headers.
 """
@@ -33,6 +34,7 @@ from garbagetruck.client.connection.failures import (
     OUT_OF_SERVICE,
     build_connection_error,
     build_not_sent_error,
+    build_unanswered_error,
     error_from_rpc,
     error_from_status,
     is_retryable,
@@ -55,6 +57,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.observer import Observer, find_observer
 from garbagetruck.client.world import World, grpc_timeout
+from garbagetruck.v1 import cluster_pb2
 from garbagetruck.v1.error_pb2 import ItemError
 from garbagetruck.v1.header_pb2 import ResponseHeader
 
@@ -333,6 +336,26 @@ Such a refusal does not show whether an earlier attempt with the same request id
 
 NO_MEMBER = "no longer answers as a member of this cluster"
 
+FEATURE_LEVEL_MIN = 13
+"""The lowest feature level at which a cluster heeds every field of this client's requests."""
+
+
+def _require_feature_level(address: str, response: Any) -> None:
+    """Raise the error of an unanswered attempt if the response comes from a cluster below `FEATURE_LEVEL_MIN`.
+
+    Its nodes may have ignored a part of the request, so the response does not show that anything is protected or kept.
+    The call is retried, because a cluster that is new or being upgraded raises its level soon. The calls of
+    ClusterService are exempt: an operator needs them to find and remove a member that holds the level down.
+    """
+    header: ResponseHeader = response.header
+    is_too_low = bool(header.cluster_id) and header.feature_level < FEATURE_LEVEL_MIN
+    if is_too_low and response.DESCRIPTOR.file is not cluster_pb2.DESCRIPTOR:
+        raise build_unanswered_error(
+            f"the cluster at {address} uses feature level {header.feature_level}, and this client needs"
+            f" {FEATURE_LEVEL_MIN}; upgrade every node to version 0.8 or later, or if the cluster is new, start each of"
+            " its nodes once"
+        )
+
 
 type Unary[RequestT, ResponseT] = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
 type ServerStream[RequestT, ResponseT] = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
@@ -382,11 +405,6 @@ class Connection:
         self.is_closing = False
         self.worker_cluster_id = ""
         """The id of the cluster that has accepted a worker of this client, or "" if none has."""
-        self.feature_level: int | None = None
-        """The version of the log format and operations that all nodes support, according to the latest response.
-
-        It is None before the first response.
-        """
         self.closers: set[Callable[[], Awaitable[object]]] = set()
         """The callbacks that are awaited before the connection closes.
 
@@ -677,13 +695,6 @@ class Connection:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""
         return is_from_empty_node(response) and len(self._endpoints) > 1
 
-    def _is_waiting_to_join(self, response: Any) -> bool:
-        """Return True if the response comes from a node that has not joined yet, so a watch should use another node.
-
-        From version 0.7 on, such a node refuses the watch itself.
-        """
-        return self._should_skip_empty_node(response) and not response.header.leader_id
-
     async def _read_from_other_nodes[RequestT, ResponseT](
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
     ) -> Reply[ResponseT] | None:
@@ -810,9 +821,6 @@ class Connection:
                 if superseded is not None:
                     self._endpoints.mark_failed(endpoint)
                     raise superseded
-                if at_follower and is_first and self._is_waiting_to_join(message):
-                    self._endpoints.mark_failed(endpoint)
-                    raise Unavailable(f"{endpoint.address} has not joined the cluster yet")
                 yield message
                 if at_follower and self._should_switch_node(endpoint, message, is_first=is_first):
                     return
@@ -859,6 +867,7 @@ class Connection:
             within_s = await self._connect(endpoint, within_s)
         call = select(endpoint.stubs)(request, timeout=grpc_timeout(within_s), metadata=self._credentials.metadata)
         message = await call
+        _require_feature_level(endpoint.address, message)
         self._record_response(endpoint, message)
         if self._prefer_leader and not self._endpoints.is_leader(endpoint):
             leader = (await call.trailing_metadata()).get(LEADER_KEY)
@@ -896,13 +905,11 @@ class Connection:
         return error
 
     def _record_response(self, endpoint: Endpoint, response: Any) -> None:
-        """Record the leader and the cluster's feature level from a response's header.
+        """Record the leader from a response's header.
 
         Also start discovering the cluster's other nodes.
         """
         header: ResponseHeader = response.header  # Every response has a header.
-        if not is_from_empty_node(response):
-            self.feature_level = header.feature_level
         self.answers += 1
         self._endpoints.record_response(endpoint, header)
         if not self.members.is_started and header.cluster_id and not self.is_closing:

@@ -24,6 +24,7 @@ If gRPC changes this text, the outcome of such requests is treated as unknown, w
 """
 BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
 """Matches gRPC's error message for a call that a proxy has reset, as nginx does when it loses the node."""
+UNKNOWN_CALL = "check that the endpoint is a node of GarbageTruck, and upgrade it to this client's version"
 
 OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
 """The error reasons that mean that the node cannot serve requests, so a new connection to its address may help.
@@ -61,6 +62,12 @@ def build_not_sent_error(message: str) -> "grpc.aio.AioRpcError":
     """Build a gRPC error for a request that certainly did not reach any node."""
     nothing = grpc.aio.Metadata()
     return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message, NEVER_CONNECTED)
+
+
+def build_unanswered_error(message: str) -> "grpc.aio.AioRpcError":
+    """Build a gRPC error for a request that got no usable response, and may have been applied."""
+    nothing = grpc.aio.Metadata()
+    return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message)
 
 
 def effective_status_code(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
@@ -101,6 +108,8 @@ def error_from_rpc(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
     """Convert the error of a failed gRPC call to the client's exception."""
     code = int(effective_status_code(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
+    if code == code_pb2.UNIMPLEMENTED:
+        status.message += f" ({UNKNOWN_CALL})"
     # A call that failed locally has no trailing metadata, and gRPC's types allow both text and binary values.
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):

@@ -12,11 +12,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from garbagetruck.base.units import MS_PER_S, NS_PER_S
-from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, RETRY_DELAY_S_MIN, CallBackoff
 from garbagetruck.client.connection.caller import Caller, to_seconds
+from garbagetruck.client.connection.connection import LAST_ATTEMPT_S_MIN, RETRY_DELAY_S_MIN, CallBackoff
 from garbagetruck.client.erasing.things import parse_thing, require_nodes_root
 from garbagetruck.client.errors import (
-    FeatureNotBuilt,
     GarbageTruckError,
     NotErased,
     NotFound,
@@ -24,8 +23,8 @@ from garbagetruck.client.errors import (
     ResourceNotFound,
     invalid,
 )
-from garbagetruck.client.records import Duration
 from garbagetruck.client.records.erasure import Erasure, ErasureState
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.calls import run_without_loop
@@ -49,7 +48,6 @@ ANSWER_S_MAX = 2.0
 LAST_ANSWER_S = 0.25
 """The time that the last request leaves for its answer, so that a timeout can say what the erasure waits for."""
 CHECKED_ROOTS_MAX = 1_024
-TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster"
 UNANSWERED = "unanswered"
 """The key in the metadata of `NotErased` that says why the last request for the state has failed."""
 ITS_TURN = "its turn, or for its deletion to finish"
@@ -175,12 +173,9 @@ class Erasing:
         extra_s: float = 0.0,
     ) -> Erasure:
         request.request_id = request_id or self._caller.world.new_request_id()
-        try:
-            reply: Any = await self._caller.connection.call(
-                select, request, timeout_s=deadline.left_s, mutates=not request.dry_run, extra_s=extra_s
-            )
-        except FeatureNotBuilt as error:
-            raise FeatureNotBuilt(TOO_OLD) from error
+        reply: Any = await self._caller.connection.call(
+            select, request, timeout_s=deadline.left_s, mutates=not request.dry_run, extra_s=extra_s
+        )
         return record_from_message(Erasure, reply.message.erasure)
 
     async def wait(self, erasure: Erasure, deadline: Deadline, *, asks_once: bool = False) -> Erasure:

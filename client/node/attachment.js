@@ -6,7 +6,6 @@
 
 const { route, warn } = require("./calls");
 
-const ATTACH_LEVEL = 10;
 const STREAMS_PER_CONNECTION_MAX = 50; // proxies allow about 100, and heartbeats must never wait behind streams
 const LASTING_MS_MIN = 1000; // a stream that breaks sooner hurries no heartbeat, or the two would chase each other
 const UNANSWERED_MS_MAX = 10_000;
@@ -57,7 +56,7 @@ class Attachment {
   async follow(sessionId) {
     const [way, latest] = [route(), this.#latest];
     const isSame = latest?.sessionId === sessionId && latest.client === way.client && latest.token === way.token;
-    if (this.#isClosed || way.featureLevel < ATTACH_LEVEL || (isSame && performance.now() < latest.retryAtMs)) return;
+    if (this.#isClosed || (isSame && performance.now() < latest.retryAtMs)) return;
     if (latest !== this.#counting) latest.cancel.abort();
     const { client, token } = way;
     const retryAtMs = performance.now() + UNANSWERED_MS_MAX;

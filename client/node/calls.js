@@ -14,8 +14,6 @@ const { Postponed } = require("./postponed");
 const { shared } = require("./sharing");
 const { quotedInAscii, resemblesTicket } = require("./text");
 
-const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `cleanups`
-const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
 const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
@@ -41,7 +39,6 @@ const outage = () => connection.outage;
 const postponed = () => postponedCalls;
 const stream = (...parameters) => connection.stream(...parameters);
 const route = () => connection.route;
-const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
 
 function connect(options) {
   connection = new Connection(options, warn);
@@ -93,26 +90,7 @@ async function temporaryHolder() {
   return (await defaultHolder()).replace(`${userName()}@${holderHost()}`, `temp@${holderHost()}`);
 }
 
-/** Returns the end of an error's sentence. A founder that has never started counts as the oldest version. */
-function remedyForLowLevel(members) {
-  const voters = members.filter((each) => each.role !== "MEMBER_ROLE_LEARNER");
-  const unstarted = voters.filter((each) => !each.version).map((each) => each.id);
-  if (unstarted.length) return `the cluster is new, and waits for the first start of ${unstarted.join(", ")}`;
-  return "upgrade every node of the cluster first";
-}
-
 async function acquire(request, timeoutMs) {
-  if ((request.existing || request.cleanups) && connection.featureLevel < ITEM_FIELDS_LEVEL) {
-    const { message } = await call("ClusterService.ListMembers", {}, timeoutMs).catch((error) => {
-      if (!isDenied(error)) throw error;
-      return {}; // as above; a node that checks credentials also knows these fields
-    });
-    if (message && !(message.header?.featureLevel >= ITEM_FIELDS_LEVEL)) {
-      const feature = request.existing ? "existing" : "a list of cleanups";
-      const text = `${feature} needs feature level ${ITEM_FIELDS_LEVEL}; ${remedyForLowLevel(message.members)}`;
-      throw new GarbageTruckError("refused", text, { reason: "FEATURE_NOT_ENABLED" });
-    }
-  }
   if (!request.sessionId) request.holder ||= await defaultHolder();
   const { message, firstSent } = await call("LeaseService.Acquire", request, timeoutMs);
   if (!request.generation) warnAbout(message.lease, request);
@@ -203,6 +181,6 @@ async function read(name, filter, timeoutMs, how) {
 }
 
 module.exports = {
-  acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later, outage,
+  acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, later, outage,
   postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
 };

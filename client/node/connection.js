@@ -5,6 +5,7 @@
 // - Only the given endpoints are called, and after their failure the members that members.js has learned.
 // - Once an incarnation of the cluster has answered, nodes of earlier ones count as unavailable.
 // - An empty node's answer to a read counts only if no other node answers.
+// - An answer from a cluster below `FEATURE_LEVEL_MIN` counts as lost, unless the call is about the cluster itself.
 // - An endpoint that is unavailable again and again gets a new connection. Its address may lead to another node by now.
 "use strict";
 
@@ -30,6 +31,8 @@ const CONNECT_MS_MAX = 5000;
 const RECONNECT_FAILURES_MIN = 2; // in a row
 const RECONNECT_MS_MIN = 100; // between two new connections to one endpoint
 const AVOID_MS = 10_000; // how long an endpoint that failed is not preferred, even as the leader
+const FEATURE_LEVEL_MIN = 13; // below it, a node may ignore fields of a request
+const UNKNOWN_CALL = "check that the endpoint is a node of GarbageTruck, and upgrade it to this client's version";
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const CHANNEL_OPTIONS = {
   "grpc.enable_retries": 0,
@@ -83,7 +86,8 @@ function errorOfCall(failure) {
   try {
     return errorOf(decode(api.lookupType("google.rpc.Status"), failure.metadata.get("grpc-status-details-bin")[0]));
   } catch {
-    return errorOf({ code: failure.code, message: failure.details });
+    const advice = failure.code === grpc.status.UNIMPLEMENTED ? ` (${UNKNOWN_CALL})` : "";
+    return errorOf({ code: failure.code, message: failure.details + advice });
   }
 }
 
@@ -93,6 +97,15 @@ const isSameCluster = (one, other) => clusterOf(one) === clusterOf(other);
 
 /** Whether the answering node has no state of a cluster yet, like one that waits to join. */
 const isFromEmptyNode = ({ header }) => Boolean(header?.nodeId) && !header.clusterId;
+
+/** Throws as if the answer were lost, so the call is retried: a new or upgraded cluster raises its level soon. */
+function requireFeatureLevel({ address }, method, { header }) {
+  if (!header?.clusterId || header.featureLevel >= FEATURE_LEVEL_MIN || method.parent.name === "ClusterService") return;
+  const text =
+    `the cluster at ${address} uses feature level ${header.featureLevel}, and this client needs ${FEATURE_LEVEL_MIN};` +
+    " upgrade every node to version 0.8 or later, or if the cluster is new, start each of its nodes once";
+  throw new GarbageTruckError("unavailable", text);
+}
 
 /** What the thread's one connection has heard: the latest incarnation, and how many answers. */
 const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
@@ -258,7 +271,6 @@ class Connection {
   #endpoints;
   #current;
   #members;
-  featureLevel = 0;
 
   constructor(options, warn) {
     this.#options = options;
@@ -380,10 +392,6 @@ class Connection {
       how.signal.throwIfAborted();
       for await (const answer of endpoint.stream(pathOf(method), bytes, this.#metadata(), how)) {
         const message = this.#messageOf(endpoint, method, answer);
-        const waitsToJoin = isFirst && this.#mayHaveBetterAnswer(message) && !message.header.leaderId;
-        if (waitsToJoin) {
-          throw new GarbageTruckError("unavailable", `${endpoint.address} has not joined the cluster yet`);
-        }
         yield message;
         if (!isFirst && message.header?.nodeId && !message.header.leaderId) {
           endpoint.reset(); // it may be cut off, and a balancer may know a better node
@@ -411,7 +419,7 @@ class Connection {
       }
     }
     const { token } = this.#credentials;
-    return { endpoint, client: endpoint.client, token, featureLevel: this.featureLevel, stream };
+    return { endpoint, client: endpoint.client, token, stream };
   }
 
   async #connect(endpoint, until, signal) {
@@ -477,9 +485,9 @@ class Connection {
     const { tokenProblem } = this.#credentials;
     if (error?.reason === "UNAUTHENTICATED" && tokenProblem) error.message = `${tokenProblem} (${error.message})`;
     if (error) throw error;
-    const { nodeId = "", leaderId = "", featureLevel = 0 } = message.header ?? {};
+    requireFeatureLevel(endpoint, method, message);
+    const { nodeId = "", leaderId = "" } = message.header ?? {};
     endpoint.nodeId = nodeId;
-    if (!isFromEmptyNode(message)) this.featureLevel = featureLevel;
     if (this.#options.prefersLeader && leaderId && leaderId !== nodeId) this.#seek(leaderId);
     if (message.header?.clusterId) this.#members.start();
     return message;

@@ -7,7 +7,7 @@
 
 const { setTimeout: sleep } = require("node:timers/promises");
 const { CALL, TEXT, check, checkOptions } = require("./arguments");
-const { GarbageTruckError, invalid, isTooOld } = require("./error");
+const { GarbageTruckError, invalid } = require("./error");
 const { isObjectUrl } = require("./object_stores");
 const places = require("./places");
 const { renamedTo, textOf } = require("./temporary");
@@ -26,7 +26,6 @@ const OBSTACLES_NAMED_MAX = 5;
 const THING = ["a path, a URL or a resource's name", (value) => isText(value) && value !== ""];
 /** @type {Rule} */
 const REASON = ["a text that says why, for the history", (value) => isText(value) && value.trim() !== ""];
-const TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster";
 const NEW_CALL = "a new call with the name erases whatever has the name then";
 const STANDS = `The erasure stands and goes on. To wait for it, call erase(error.erasure); ${NEW_CALL}`;
 
@@ -153,11 +152,7 @@ async function send(thread, method, request, { deadline, waitMs }) {
 async function mark(thread, request, deadline) {
   const leftMs = Math.max(0, deadline - performance.now());
   const waitMs = Math.min(SEARCH_MS_MAX, leftMs * SEARCH_SHARE_MAX);
-  try {
-    return await send(thread, "Erase", request, { deadline, waitMs });
-  } catch (error) {
-    throw isTooOld(error) ? new GarbageTruckError("refused", TOO_OLD, { reason: "FEATURE_NOT_BUILT" }) : error;
-  }
+  return send(thread, "Erase", request, { deadline, waitMs });
 }
 
 /**

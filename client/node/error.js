@@ -59,11 +59,6 @@ function isLasting(error) {
   return error.kind === "refused" && !/^((MEMORY|STORAGE)_LOW|UNAUTHENTICATED)$/.test(error.reason);
 }
 
-/** Whether the node does not know the method. */
-function isTooOld(error) {
-  return !error.reason && /method not found/i.test(error.message);
-}
-
 function mayHaveApplied(error) {
   return ["outcome-unknown", "server-fault"].includes(error.kind);
 }
@@ -73,6 +68,6 @@ function sessionIsOver() {
 }
 
 module.exports = {
-  EventsLost, GarbageTruckError, callSite, invalid, isBeingErased, isDenied, isGone, isLasting, isOver, isTooOld,
+  EventsLost, GarbageTruckError, callSite, invalid, isBeingErased, isDenied, isGone, isLasting, isOver,
   mayHaveApplied, sessionIsOver,
 };

@@ -10,11 +10,10 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
-const { acquire, call, chunks, defaultHolder, knowsOnBehalf, outage, postponed, tell, warn, withinMs } = require("./calls");
+const { acquire, call, chunks, defaultHolder, outage, postponed, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { LOW_LEVEL_REMEDY } = require("./text");
 const { forgetKeep, keepsRepeated, noteKeep, repetitionOf } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
@@ -200,7 +199,6 @@ class Heartbeat {
     const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases, lease.keeping]));
     this.abandon();
     const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
-    if (isInUse && !knowsOnBehalf()) return;
     const onBehalf = isInUse || this.#leaked.size > 0 || this.#changesBegun > this.#changesEnded;
     const close = () => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf });
     try {
@@ -487,7 +485,7 @@ class Heartbeat {
   async #takeBack(lease) {
     const { resource, labels, generation } = lease.record;
     const why = "its session expired, and it could not be taken back";
-    if (!generation) return this.#lose(lease, `${why}: ${LOW_LEVEL_REMEDY}`);
+    if (!generation) return this.#lose(lease, `${why}: the generation of its resource is unknown`);
     await this.#replace(lease, { resource, labels, generation, existing: true, ticket: lease.request.ticket }, why);
   }
 
@@ -523,9 +521,6 @@ class Heartbeat {
       }
       if (this.#resume && !isFinal(error)) throw error;
       return this.#lose(lease, `${why}: ${error.message}`);
-    }
-    if (request.generation && record.generation !== request.generation) {
-      this.#lose(lease, `${why}: the node that answered is too old to check that it is the same resource`);
     }
     if (!this.#leases.has(lease.key)) return this.#leaked.addLease(record.id);
     Object.assign(lease, { record, incarnation, leaving: false, mayBeCleaned: false });

@@ -96,10 +96,7 @@ class Truck {
     const { timeoutMs, ...request } = checkOptions(options, rules);
     if (request.durationMs !== undefined) msOf("durationMs", request.durationMs); // 0 would mean for ever
     request.resource = check("resource", resource, TEXT);
-    const { holdId, timed } = await this.#thread.run("read", ["ResourceService.Hold", request, timeoutMs]);
-    if (timed || !request.durationMs) return holdId;
-    const why = "because the node is older than version 0.4; remove the hold yourself when you no longer need it";
-    throw new GarbageTruckError("server-fault", `hold ${holdId} was placed without an end, ${why}`);
+    return (await this.#thread.run("read", ["ResourceService.Hold", request, timeoutMs])).holdId;
   }
 
   async unhold(resource, holdId, options) {

@@ -7,7 +7,7 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 const { call, chunks, later, warn } = require("./calls");
 const { heard, retryDelayMs } = require("./connection");
-const { isLasting, isTooOld } = require("./error");
+const { isLasting } = require("./error");
 
 const KEEPS_REMEMBERED_MAX = 4096;
 const REPEATS_AT_ONCE_MAX = 16;
@@ -96,10 +96,10 @@ async function repeat(name, kept) {
     const token = keeps.get(name) === kept && (await call("TemporaryService.Keep", kept.request)).message.token;
     if (token) Object.assign(kept.request, { earlierToken: token, earlierLeaseId: "" });
   } catch (error) {
-    if ((!isLasting(error) && !isTooOld(error)) || error.reason === "NAMESPACE_NOT_FOUND") throw error;
+    if (!isLasting(error) || error.reason === "NAMESPACE_NOT_FOUND") throw error;
     const thing = JSON.stringify(name);
     const text = `a restore of the cluster may have lost the keep of ${thing}, and the keep cannot be repeated`;
-    if (!isTooOld(error)) warn(`${text}: ${error.message}`);
+    warn(`${text}: ${error.message}`);
   }
   kept.incarnation = incarnation;
 }

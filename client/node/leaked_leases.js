@@ -4,14 +4,12 @@
 // - An acquire of unknown outcome is named by its request id. That never creates a lease.
 "use strict";
 
-const { call, chunks, warn } = require("./calls");
+const { call, chunks } = require("./calls");
 const { errorOf } = require("./connection");
 const { isOver } = require("./error");
-const { LOW_LEVEL_REMEDY } = require("./text");
 
 const REQUEST_AGE_MS_MAX = 60_000; // for so long, in cluster time, a delayed acquire can still be applied
 const RELEASES_REMEMBERED_MAX = 4096; // of each sort, to repeat them after a restore
-const TOO_OLD_FOR_REQUEST_IDS = /^(INVALID_ARGUMENT|FEATURE_NOT_ENABLED)$/;
 
 class LeakedLeases {
   #sessionId;
@@ -77,14 +75,8 @@ class LeakedLeases {
 
   async #resolveAcquires() {
     for (const ids of chunks([...this.#acquires.keys()])) {
-      try {
-        const { errors, clockMs } = await this.#call({ sessionId: this.#sessionId, acquireRequestIds: ids });
-        for (const [index, id] of ids.entries()) this.#note(id, errors.get(index), clockMs);
-      } catch (error) {
-        if (!TOO_OLD_FOR_REQUEST_IDS.test(error.reason)) throw error;
-        warn(`an acquire that failed may have left a lease until its session ends; ${LOW_LEVEL_REMEDY}`);
-        for (const id of ids) this.#acquires.delete(id);
-      }
+      const { errors, clockMs } = await this.#call({ sessionId: this.#sessionId, acquireRequestIds: ids });
+      for (const [index, id] of ids.entries()) this.#note(id, errors.get(index), clockMs);
     }
   }
 

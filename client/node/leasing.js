@@ -8,18 +8,17 @@ const { randomInt } = require("node:crypto");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
-const { GarbageTruckError, invalid, isBeingErased, isGone, isOver, isTooOld } = require("./error");
+const { GarbageTruckError, invalid, isBeingErased, isGone, isOver } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { shared } = require("./sharing");
-const { LOW_LEVEL_REMEDY, emitWarning } = require("./text");
+const { emitWarning } = require("./text");
 
 const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
 const WARNINGS_REMEMBERED_MAX = 1024;
-const KEEP_LEVEL = 10;
 const RETRY_MS_MAX = 1000;
 const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
@@ -30,8 +29,6 @@ const NOT_RECORDED =
 const USED_BEFORE =
   "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
   "or two receivers share it; call handOver once for each receiver";
-const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
-const KEEP_TOO_OLD = `keepAs, and keep() without a lease, need version 0.5 on every node; ${LOW_LEVEL_REMEDY}`;
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
@@ -77,9 +74,7 @@ class Leasing {
       return (await this.thread.run("call", [`TemporaryService.${method}`, request, timeoutMs])).message;
     } catch (error) {
       places.addUnseenRootRemedy(error, request.place);
-      if (!isTooOld(error)) throw error;
-      const text = method === "Keep" ? KEEP_TOO_OLD : TOO_OLD;
-      throw new GarbageTruckError("refused", text, { reason: "FEATURE_NOT_BUILT" });
+      throw error;
     }
   }
 
@@ -121,8 +116,7 @@ class Leasing {
       if (error.reason !== "GONE") throw error;
       throw new GarbageTruckError("lost", `the lease on ${JSON.stringify(lease.resource)} is lost: ${error.message}`);
     });
-    if (found.header.featureLevel >= KEEP_LEVEL) return found.isAlone;
-    throw new GarbageTruckError("refused", KEEP_TOO_OLD, { reason: "FEATURE_NOT_ENABLED" });
+    return found.isAlone;
   }
 
   /** Keep a thing without a lease. The answer has its place as the nodes spell it. */
@@ -137,12 +131,8 @@ class Leasing {
 
   /** Only warn if the keep cannot be recorded, and no lease owns the thing. */
   async keepIfPossible(place, ticket) {
-    await this.keep({ place, ticket }).catch(async (error) => {
-      if (error.metadata?.leased !== "no") {
-        if (!/^(PERMISSION_DENIED|FEATURE_NOT_(BUILT|ENABLED))$/.test(error.reason)) throw error;
-        const found = await this.call("FindOwner", ticket ? { ticket } : { place }); // older nodes
-        if (found.resource || found.doubt || places.DRAWN_NAME.test(place.mount)) throw error;
-      }
+    await this.keep({ place, ticket }).catch((error) => {
+      if (error.metadata?.leased !== "no") throw error;
       this.warnOnce(`keep ${error.reason}`, `${places.locationOf(place)} ${NOT_RECORDED}: ${error.message}`);
     });
   }

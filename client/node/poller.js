@@ -61,7 +61,7 @@ class Trouble {
     this.#subject = `the worker for ${JSON.stringify(handler)}`;
   }
 
-  /** Throws the error if the worker has to end. A new or upgraded cluster enables workers after a while. */
+  /** Throws the error if the worker has to end. A new cluster enables workers after a while. */
   note(error, wasAccepted) {
     const [nowMs, isRefusal] = [performance.now(), error.kind === "refused"];
     this.failures++;

@@ -38,7 +38,7 @@ export interface LeaseRecord {
   remainingMs: number;
   sessionId: string;
   state: LeaseState;
-  /** Empty from a node before version 0.5, and for some leases that ended under one. */
+  /** Empty for an ended lease whose kind was not recorded. */
   kind: "heartbeat" | "timer" | "ticket" | "";
   /** Its resource is being erased, and the erasure does not wait for this ticket or long timer. */
   setAside: boolean;

@@ -3,7 +3,6 @@
 
 const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
 const TICKET = /(gtt_[\w-]{4})[\w-]{20,}/g; // what stays is a part of its checksum
-const LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once";
 const LIKE_A_TICKET = /gtt_[\w-]{5}[JZp5]bEE|^gtt_[\w-]{40,}$/; // as in garbagetruck/base/tickets.py
 
 /** Whether a resource's name contains a ticket, or its beginning. A name such as `gtt_orders` does not. */
@@ -31,4 +30,4 @@ function emitWarning(text, error) {
   process.emitWarning(escaped(text), { type: "GarbageTruckWarning", detail });
 }
 
-module.exports = { LOW_LEVEL_REMEDY, UNPRINTABLE, emitWarning, escaped, quotedInAscii, resemblesTicket };
+module.exports = { UNPRINTABLE, emitWarning, escaped, quotedInAscii, resemblesTicket };

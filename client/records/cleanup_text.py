@@ -6,7 +6,7 @@ other parameters come before the colon, and their values must not contain a comm
 
 import re
 
-from garbagetruck.client.records import Cleanup
+from garbagetruck.client.records.leases import Cleanup
 
 _SHORT_FORM = re.compile(r"(?P<handler>[^:={\s]+)(?::(?P<key>[^=]+)=(?P<value>.*))?", re.DOTALL)
 """Matches a cleanup with at most one parameter, such as `file:path=a`."""

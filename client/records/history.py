@@ -24,7 +24,7 @@ class HistoryOutcome(StrEnum):
     UNREPORTED = "unreported"
     """The target is gone, but it is unknown whether this cleanup deleted it or found it missing.
 
-    Either an earlier attempt may have deleted the target, or a node was too old to record the difference.
+    Either an earlier attempt may have deleted the target, or the difference was not recorded.
     """
     UNKNOWN = "unknown"
 
@@ -53,7 +53,7 @@ class HistoryCause(StrEnum):
     DROPPED = "dropped"
     """A row that referred to the file was deleted or changed, and its undo window ended."""
     UNKNOWN = "unknown"
-    """The cause was not recorded, as before version 0.4, or this version does not know it."""
+    """The cause was not recorded, or this version does not know it."""
 
 
 @dataclass(frozen=True, slots=True)

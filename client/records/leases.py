@@ -43,10 +43,6 @@ class Cleanup:
         object.__setattr__(self, "parameters", frozendict(texts))
 
     @override
-    def __hash__(self) -> int:
-        return hash((self.handler, frozenset(self.parameters.items())))
-
-    @override
     def __repr__(self) -> str:
         return f"Cleanup({self.handler!r}{''.join(f', {key}={each!r}' for key, each in self.parameters.items())})"
 
@@ -148,10 +144,7 @@ class LeaseRequest:
     renewed: bool = False
     existing: bool = False
     request_id: str = ""
-    """An idempotency key, which makes it safe to send this request again, either alone or in another batch.
-
-    Needs feature level 7 (a version of the cluster's data format).
-    """
+    """An idempotency key, which makes it safe to send this request again, either alone or in another batch."""
     unkeep: bool | Literal["all"] = False
     generation: int = 0
     lost_generation: int = 0
@@ -224,11 +217,11 @@ class LeaseSummary:
     Only an acquire sets this field.
     """
     generation: int = 0
-    """The generation of the lease's resource. Only an acquire sets this field, and only from version 0.3 on."""
+    """The generation of the lease's resource. Only an acquire sets this field."""
     kind: str = ""
     """The kind of lease: "heartbeat", "timer" or "ticket".
 
-    It is "" for some leases that ended before version 0.5.
+    It is "" for an ended lease whose kind was not recorded.
     """
     set_aside: bool = False
     """True if the resource is being erased, and the erasure does not wait for this ticket or long timer."""
@@ -303,7 +296,7 @@ class ExpectedEnd:
     asks_first: str = ""
     """Whom the cleanup asks before it deletes anything, such as "the database", or "" if it asks nobody.
 
-    The answer may keep the resource, or postpone its cleanup. Nodes before version 0.8 always send "".
+    The answer may keep the resource, or postpone its cleanup.
     """
 
 
@@ -376,7 +369,7 @@ class Resource:
     outcome: CleanupOutcome | None = None
     """The cleanup's latest outcome.
 
-    It is None before the first attempt, and if an old version did not record it.
+    It is None before the first attempt, and if it was not recorded.
     """
     outcome_detail: str = ""
     """A human-readable description of `outcome`."""
@@ -395,7 +388,7 @@ class Resource:
     expected_end: ExpectedEnd | None = None
     """When the cleanup is expected to start.
 
-    It is None for a cleaned resource, and from a node before version 0.4.
+    It is None for a cleaned resource.
     """
     in_doubt: bool = False
     """True if the resource may have been made permanent, and a restore from a backup may have lost that fact.
@@ -451,7 +444,7 @@ class PendingCleanup:
     outcome: CleanupOutcome | None = None
     """The cleanup's latest outcome.
 
-    It is None before the first attempt, and if an old version did not record it.
+    It is None before the first attempt, and if it was not recorded.
     """
     outcome_detail: str = ""
     """A human-readable description of `outcome`."""
@@ -482,7 +475,7 @@ class PendingCleanup:
     expected_end: ExpectedEnd | None = None
     """When the cleanup is expected to start.
 
-    It is None for a finished cleanup, and from a node before version 0.4.
+    It is None for a finished cleanup.
     """
     labels: Mapping[str, str] = field(default_factory=dict)
     in_doubt: bool = False
@@ -491,10 +484,7 @@ class PendingCleanup:
     The resource is then not cleaned until an operator decides.
     """
     locked: bool = False
-    """True if a running program had locked the target at the handler's last check.
-
-    Always False before version 0.7.
-    """
+    """True if a running program had locked the target at the handler's last check."""
     erasure: str = ""
     """Who has marked the resource for erasure and why, in a phrase for people. Empty if it is not being erased."""
     erasure_id: int = 0

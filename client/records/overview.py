@@ -10,7 +10,7 @@ from enum import StrEnum
 from garbagetruck.base.quorum import Quorum
 from garbagetruck.base.reasons import WarningDetail
 from garbagetruck.base.space import Space
-from garbagetruck.client.records import CleanupOutcome
+from garbagetruck.client.records.leases import CleanupOutcome
 
 
 class NodeRole(StrEnum):
@@ -199,7 +199,7 @@ class Expiry:
     name: str
     expires_wall_ms: int
     lifetime_ms: int = 0
-    """The certificate's total validity period. It is 0 for a token, and if the node is older than version 0.7."""
+    """The certificate's total validity period. It is 0 for a token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,7 +247,7 @@ class NodeStatus:
     memory_low: bool = False
     """True if the node's memory is almost used up."""
     disk_free_bytes: int = 0
-    """The free space on the disk of the node's data folder, or 0 if not reported, as before version 0.3."""
+    """The free space on the disk of the node's data folder, or 0 if not reported."""
     memory_bytes: int = 0
     """The memory that the node uses, or 0 if not reported."""
     memory_limit_bytes: int = 0
@@ -277,10 +277,7 @@ class FleetBrake:
     holders: int
     """The total number of holders when the brake engaged, or 0 if it is not engaged."""
     revision: int
-    """The revision of the brake's settings.
-
-    It is 0 if they were never set because some node is too old for this brake.
-    """
+    """The revision of the brake's settings. It is 0 if they were never set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +315,7 @@ class Notice:
     ends_wall_ms: int
     """`ends_ms` in milliseconds since 1970, or 0 if unknown."""
     severity: str = ""
-    """The severity: "critical" (act now, even at night), "warning" or "info". It is "" before version 0.5."""
+    """The severity: "critical" (act now, even at night), "warning" or "info"."""
     keep_all: str = ""
     """A shell pipeline that keeps every resource whose keep may have been lost in a restore from a backup.
 
@@ -440,7 +437,7 @@ class KeepStatus:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """The limits that apply to the whole cluster. A limit that an older node does not report is 0."""
+    """The limits that apply to the whole cluster."""
 
     ttl_ms_min: int
     ttl_ms_max: int
@@ -498,17 +495,13 @@ class ClusterStatus:
     warning_advice: Mapping[str, str] = field(default_factory=dict)
     """The `garbagetruck` command that each warning recommends, if any, by the warning's text."""
     quorum: Quorum | None = None
-    """The number of voting nodes, and how many of them may fail.
-
-    None if the answering node is older than version 0.4.
-    """
+    """The number of voting nodes, and how many of them may fail."""
     critical_warnings: tuple[str, ...] = ()
     """The subset of `warnings` that needs immediate action, even at night."""
     warning_details: tuple[WarningDetail, ...] = ()
     """The node and a machine-readable reason for each of `warnings`.
 
-    It is empty if the answering node is older than version 0.7, or if the caller's grant covers only a part of the
-    cluster.
+    It is empty if the caller's grant covers only a part of the cluster.
     """
 
 

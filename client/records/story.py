@@ -5,7 +5,7 @@ See `records.leases` for the conventions of time fields.
 
 from dataclasses import dataclass
 
-from garbagetruck.client.records import LeaseSummary, Resource
+from garbagetruck.client.records.leases import LeaseSummary, Resource
 from garbagetruck.client.records.overview import Event
 
 

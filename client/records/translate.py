@@ -15,14 +15,12 @@ from typing import Any, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from garbagetruck.base.kinds import LeaseKind, infer_older_lease_kind
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
-from garbagetruck.client import records
 from garbagetruck.client.connection.caller import build_message, to_seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
-from garbagetruck.client.records import overview
+from garbagetruck.client.records import leases, overview
 from garbagetruck.client.records.cleanup_text import parse_cleanup_text
 from garbagetruck.client.records.erasure import ErasureTarget
 from garbagetruck.client.records.history import HistoryRow
@@ -32,7 +30,6 @@ from garbagetruck.v1 import (
     cleanup_spec_pb2,
     cluster_pb2,
     event_pb2,
-    lease_pb2,
     resource_pb2,
 )
 
@@ -42,7 +39,7 @@ INT64_MAX = (1 << 63) - 1
 # -- Requests ----------------------------------------------------------------------------------------------------------
 
 
-def to_milliseconds(duration: records.Duration, field: str) -> int:
+def to_milliseconds(duration: leases.Duration, field: str) -> int:
     """Convert a duration to whole milliseconds.
 
     Raises `InvalidArgument` for `field` if the result does not fit in an int64. The server checks the actual limits.
@@ -53,22 +50,22 @@ def to_milliseconds(duration: records.Duration, field: str) -> int:
     raise invalid(field, f"{duration!r} is not a duration in seconds")
 
 
-def parse_cleanup_argument(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
+def parse_cleanup_argument(given: leases.CleanupArgument) -> tuple[leases.Cleanup, ...]:
     """Convert a `cleanup` argument in any of its forms to a tuple of `Cleanup`.
 
     Raises `InvalidArgument` if malformed.
     """
     if given is None:
         return ()
-    if isinstance(given, records.Cleanup):
+    if isinstance(given, leases.Cleanup):
         return (given,)
     if isinstance(given, str) or not isinstance(given, Sequence):
         return (_parse_one_cleanup(given),)
     return tuple(map(_parse_one_cleanup, given))
 
 
-def _parse_one_cleanup(given: object) -> records.Cleanup:
-    if isinstance(given, records.Cleanup):
+def _parse_one_cleanup(given: object) -> leases.Cleanup:
+    if isinstance(given, leases.Cleanup):
         return given
     if isinstance(given, str) and (found := parse_cleanup_text(given)):
         return found
@@ -76,7 +73,7 @@ def _parse_one_cleanup(given: object) -> records.Cleanup:
         fields = {key: value for key, value in given.items() if key != "handler"}
         is_nested = len(fields) == 1 and isinstance(fields.get("parameters"), Mapping)
         parameters = fields["parameters"] if is_nested else fields
-        return records.Cleanup(given["handler"], **parameters)
+        return leases.Cleanup(given["handler"], **parameters)
     raise invalid(
         "cleanup",
         f'cannot read {given!r}; write Cleanup("file", path="a"), "file:path=a", "s3,bucket=media:key=a", '
@@ -84,14 +81,14 @@ def _parse_one_cleanup(given: object) -> records.Cleanup:
     )
 
 
-def build_cleanup_message(cleanup: records.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
+def build_cleanup_message(cleanup: leases.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
     """Build the API's message for a cleanup. Raises `InvalidArgument` for a parameter that cannot be sent."""
     return build_message(
         "cleanup", cleanup_spec_pb2.CleanupSpec, handler=cleanup.handler, parameters=dict(cleanup.parameters)
     )
 
 
-def write_cleanup_to_message(cleanup: records.Cleanup, message: cleanup_spec_pb2.CleanupSpec) -> None:
+def write_cleanup_to_message(cleanup: leases.Cleanup, message: cleanup_spec_pb2.CleanupSpec) -> None:
     """Write a cleanup into an existing message, which takes a third of the time of building and copying a new one."""
     try:
         message.handler = cleanup.handler
@@ -103,15 +100,15 @@ def write_cleanup_to_message(cleanup: records.Cleanup, message: cleanup_spec_pb2
         raise
 
 
-def resource_state_to_proto(state: records.ResourceState) -> resource_pb2.ResourceState.ValueType:
+def resource_state_to_proto(state: leases.ResourceState) -> resource_pb2.ResourceState.ValueType:
     return resource_pb2.ResourceState.Value("RESOURCE_STATE_" + state.name)
 
 
-def cleanup_outcome_to_proto(outcome: records.CleanupOutcome) -> event_pb2.CleanupOutcome.ValueType:
+def cleanup_outcome_to_proto(outcome: leases.CleanupOutcome) -> event_pb2.CleanupOutcome.ValueType:
     return event_pb2.CleanupOutcome.Value("CLEANUP_OUTCOME_" + outcome.upper())
 
 
-def verdict_to_proto(verdict: records.Verdict) -> cleanup_pb2.Verdict.ValueType:
+def verdict_to_proto(verdict: leases.Verdict) -> cleanup_pb2.Verdict.ValueType:
     return cleanup_pb2.Verdict.Value("VERDICT_" + verdict.name)
 
 
@@ -128,9 +125,9 @@ def event_type_to_proto(name: str) -> event_pb2.EventType.ValueType:
 # -- Responses ---------------------------------------------------------------------------------------------------------
 
 _SOURCES: Mapping[tuple[type, str], str] = {
-    (records.Resource, "outcome"): "cleanup_outcome",
-    (records.PendingCleanup, "cleanup"): "spec",
-    (records.CleanupStep, "cleanup"): "spec",
+    (leases.Resource, "outcome"): "cleanup_outcome",
+    (leases.PendingCleanup, "cleanup"): "spec",
+    (leases.CleanupStep, "cleanup"): "spec",
     (overview.Event, "outcome"): "cleanup_outcome",
 }
 """The name of the message's field, by (record type, field name), where the two names differ."""
@@ -141,22 +138,10 @@ def _build_optional_field_reader(name: str) -> Callable[[Any], object]:
     return lambda message: getattr(message, name) if message.HasField(name) else None
 
 
-def _infer_lease_kind(lease: lease_pb2.Lease) -> str:
-    """Infer the kind of a lease from an older node that does not report it.
-
-    Return "" for an ended lease that looks like a timer, because it is unknown whether that lease was renewed.
-    """
-    is_promised = bool(lease.session_id)
-    was_renewed = lease.renewed_ms > lease.created_ms
-    kind = infer_older_lease_kind(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
-    return "" if lease.end_reason and kind is LeaseKind.TIMER else kind.value
-
-
 _RECORD_OF_SECTION = {"limits": overview.Limits, "cleanup": overview.CleanupSettings, "brake": overview.Brake}
 """The record for each section of a namespace's settings."""
 
 _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
-    (records.LeaseSummary, "kind"): lambda lease: lease.kind or _infer_lease_kind(lease),
     (overview.Namespace, "cleanups_paused"): attrgetter("pause.paused"),
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),
@@ -169,7 +154,7 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     },
     # `cluster_status_from_response` fills this in from the response's header.
     (overview.ClusterStatus, "age_ms"): lambda _: 0,
-    (records.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
+    (leases.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
     (HistoryRow, "removed_bytes"): _build_optional_field_reader("removed_bytes"),
     (ErasureTarget, "exists"): _build_optional_field_reader("exists"),
     (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),
@@ -197,8 +182,8 @@ def cluster_status_from_response(response: cluster_pb2.GetStatusResponse) -> ove
 @cache
 def _build_converter(kind: type, descriptor: Descriptor) -> Callable[[Any], Any]:
     """Return a function that converts messages with this descriptor to records of type `kind`."""
-    if kind is records.Cleanup:
-        return lambda spec: records.Cleanup(spec.handler, **spec.parameters)
+    if kind is leases.Cleanup:
+        return lambda spec: leases.Cleanup(spec.handler, **spec.parameters)
     readers = []
     for name, hint in get_type_hints(kind).items():
         reader = _COMPUTED.get((kind, name))

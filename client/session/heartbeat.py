@@ -3,7 +3,7 @@
 import asyncio
 from random import Random
 
-from garbagetruck.client.connection import CallBackoff
+from garbagetruck.client.connection.connection import CallBackoff
 from garbagetruck.client.errors import GarbageTruckError, SessionEnded, SessionNotFound
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger

@@ -12,8 +12,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, override
 
-from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
+from garbagetruck.client.connection.connection import CallBackoff
 from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -25,7 +25,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import LeaseRequest, LeaseState
+from garbagetruck.client.records.leases import LeaseRequest, LeaseState
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import Phase, SessionState
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish

@@ -7,22 +7,14 @@
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import batched
 
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls
-from garbagetruck.client.connection import parse_batch_item_errors
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.errors import (
-    FeatureNotEnabled,
-    InvalidArgument,
-    LeaseEnded,
-    LeaseNotFound,
-    Refused,
-    Unavailable,
-)
-from garbagetruck.client.logs import get_client_logger
+from garbagetruck.client.connection.connection import parse_batch_item_errors
+from garbagetruck.client.errors import LeaseEnded, LeaseNotFound, Refused, Unavailable
 
 REQUEST_AGE_MS_MAX = 60_000
 """How long after it was sent a delayed acquire can still create a lease, in cluster time.
@@ -34,8 +26,6 @@ RELEASES_REMEMBERED_MAX = 4_096
 
 The limit applies separately to ordinary releases, and to releases of leases that the program never received.
 """
-
-logger = get_client_logger("strays")
 
 
 class LeakedLeases:
@@ -104,22 +94,12 @@ class LeakedLeases:
         for ids in batched(list(self._acquires), BATCH_ITEMS_MAX):
             await self._release_by_request_ids(ids, within_s)
 
-    async def _release_by_request_ids(self, request_ids: list[str], within_s: float) -> None:
+    async def _release_by_request_ids(self, request_ids: Sequence[str], within_s: float) -> None:
         """Release any leases that the acquires with these request ids have created.
 
         If an acquire may still be on its way to the cluster, its request id stays queued for another release.
         """
-        try:
-            answer = await self._calls.release_by_request_ids(self._session_id, request_ids, within_s)
-        except InvalidArgument, FeatureNotEnabled:
-            logger.warning(
-                "session %s: an unanswered acquire may have created a lease that lasts until the session ends; "
-                "releasing such a lease needs a cluster of version 0.3 or later",
-                self._session_id,
-            )
-            for each in request_ids:
-                del self._acquires[each]
-            return
+        answer = await self._calls.release_by_request_ids(self._session_id, request_ids, within_s)
         refused = parse_batch_item_errors(answer)
         clock_ms = answer.message.header.clock_ms
         for position, request_id in enumerate(request_ids):

@@ -21,14 +21,13 @@ from itertools import batched, compress
 from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources
-from garbagetruck.client.connection import (
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.connection import (
     Incarnation,
     choose_error_to_raise,
     incarnation_from_error,
     incarnation_from_response,
 )
-from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.errors import (
     CleanupConflict,
@@ -51,7 +50,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
+from garbagetruck.client.records.leases import LeaseRequest, LeaseState, ResourceState
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
@@ -143,16 +142,14 @@ class Recovery:
     def _can_reacquire(self, tracked: TrackedLease) -> bool:
         """Return True if the resource of an expired lease can be acquired again now.
 
-        If the cluster is too old to allow that, the lease is marked as lost.
+        A lease without a generation is marked as lost, because the name may belong to a newer resource by now.
         """
         lease = tracked.lease
         # If the current session has expired, the next heartbeat must open a new session first.
         if lease.session_id == self.session_id or tracked.wish is Wish.RELEASE or lease.lost.is_given_back:
             return False
         if not lease.generation:
-            mark_lease_lost(
-                tracked, "its session expired, and acquiring it again needs a cluster of version 0.3 or later"
-            )
+            mark_lease_lost(tracked, "its session expired, and the generation of its resource is unknown")
         return bool(lease.generation)
 
     async def _drop_cleaned_resources(self, requests: dict[TrackedLease, LeaseRequest]) -> None:
@@ -167,38 +164,33 @@ class Recovery:
     async def _reacquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
         """Send the acquire requests in batches. Return an error if any lease must be retried, and otherwise None."""
         leases = list(asked)
-        has_ids = (self.caller.connection.feature_level or 0) >= ITEM_FIELDS_LEVEL
-        new_id = self.caller.world.new_request_id if has_ids else lambda: ""
+        new_id = self.caller.world.new_request_id
         requests = [replace(each, session_id=self.session_id, request_id=new_id()) for each in asked.values()]
         failure: GarbageTruckError | None = None
         for start, items in split_into_batches(requests):
             for item in items:
-                item.unique_request_id = has_ids
+                item.unique_request_id = True
             with self.leaked.recording_unknown_acquires(*(each.request_id for each in items)):
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.call_timeout_s())
             # Each batch is recorded immediately, so that it is not acquired again if the next batch fails.
             incarnation = incarnation_from_response(answer.message)
             for tracked, item, result in zip(leases[start:], items, answer.message.results, strict=False):
                 if result.HasField("lease"):
-                    failure = self._handle_reacquired_lease(tracked, item, result.lease, incarnation) or failure
+                    failure = self._handle_reacquired_lease(tracked, result.lease, incarnation) or failure
                 else:
                     error = choose_error_to_raise(error_from_status(result.error), unknown=answer.uncertain)
                     failure = self._handle_refused_reacquire(tracked, item, error) or failure
         return failure
 
     def _handle_reacquired_lease(
-        self, tracked: TrackedLease, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
+        self, tracked: TrackedLease, lease: lease_pb2.Lease, incarnation: Incarnation
     ) -> GarbageTruckError | None:
         """Replace the tracked lease with the newly granted one. Return an error if the acquire must be retried."""
         # A retried request returns the lease of its first attempt, which may have expired since.
         if self.resumes and lease.end_reason == SESSION_EXPIRED:
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
-        if reason := describe_generation_mismatch(item.generation, lease.generation):
-            self.leaked.lease_ids.append(lease.id)
-            mark_lease_lost(tracked, reason)
-        else:
-            self.on_replaced(tracked, lease)
-            tracked.incarnation = incarnation
+        self.on_replaced(tracked, lease)
+        tracked.incarnation = incarnation
         return None
 
     def _handle_refused_reacquire(
@@ -233,9 +225,8 @@ def build_replacement_request(
     `end` is the error with which the lease's renewal was refused. `is_later` is True if the cluster was restored from a
     backup since the lease was granted.
 
-    After an expiry, the request sets `existing`, so that it fails if the resource is gone. Otherwise an older node,
-    which ignores `generation`, would create the resource again. After a restore, the request does not set `existing`,
-    because the restore may also have lost the resource, or the record that its target is permanent.
+    After an expiry, the request sets `existing`, so that it fails if the resource is gone. After a restore, it does
+    not, because the restore may also have lost the resource, or the record that its target is permanent.
     """
     asked = replace(
         asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False

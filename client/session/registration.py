@@ -24,7 +24,9 @@ from itertools import batched
 from garbagetruck.client.calls.keeps import Kept
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, build_acquire_item
 from garbagetruck.client.calls.services import Sessions
-from garbagetruck.client.connection import (
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.coalescing import Acquired
+from garbagetruck.client.connection.connection import (
     ATTEMPT_S_MIN,
     UNKNOWN_INCARNATION,
     Incarnation,
@@ -33,8 +35,6 @@ from garbagetruck.client.connection import (
     incarnation_from_response,
     parse_batch_item_errors,
 )
-from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL, Acquired
 from garbagetruck.client.errors import (
     GarbageTruckError,
     LeaseEnded,
@@ -296,8 +296,6 @@ class Registration:
         """
         delays_cleanups = is_busy or bool(self._recovery.leaked)
         delays_cleanups |= any(each.in_block or each.wish is Wish.ABANDON for each in self._state.tracked.values())
-        if delays_cleanups and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
-            return  # This cluster would ignore the request to delay cleanups, so let the session expire instead.
         session_id = self.session_id
         try:
             await self._calls.call_close(session_id, None, on_behalf=delays_cleanups)

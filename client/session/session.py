@@ -28,7 +28,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
+from garbagetruck.client.records.leases import NOTHING, CleanupArgument, Duration, LeaseRequest
 from garbagetruck.client.records.translate import parse_cleanup_argument
 from garbagetruck.client.session.heartbeat import keep_alive
 from garbagetruck.client.session.holdings import Block, Holdings

@@ -16,19 +16,11 @@ import asyncio
 from contextlib import suppress
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
-STREAMS_LEVEL = 10
-"""The lowest feature level at which an open gRPC stream can keep a session alive."""
-SILENCE_WAITS_LEVEL = 11
-"""The lowest feature level at which the cluster waits for a silent holder.
-
-It then delays the expiry of the holder's session, because the holder may still be running.
-"""
 HEARTBEAT_S_MAX = 7
 """The longest heartbeat interval of a session with a stream, whatever its TTL.
 
@@ -68,7 +60,7 @@ CUT_SHORT = (
     "its streams keep ending, which the cluster may mistake for the program's exit; remove any proxy timeout on "
     "AttachSession"
 )
-TOO_OLD = f"the cluster waits for silent holders only from version 0.6 on; {LOW_LEVEL_REMEDY}"
+TOO_OLD = "the cluster does not wait for silent holders"
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
 NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"
 
@@ -126,8 +118,6 @@ class Stream:
         Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if its
         heartbeats stop.
         """
-        if (self._caller.connection.feature_level or 0) < SILENCE_WAITS_LEVEL:
-            return TOO_OLD
         until_s = _now_s() + within_s
         while self._accepted_reader not in self._readers:
             if self._has_no_room:
@@ -147,10 +137,10 @@ class Stream:
             await asyncio.wait(self._readers)
 
     def _may_open(self) -> bool:
-        """Return True if the session uses a stream, the cluster supports streams, and no retry delay is running."""
+        """Return True if the session uses a stream, and no retry delay is running."""
         connection = self._caller.connection
         state = self._state
-        if not state.resumes or state.is_over or (connection.feature_level or 0) < STREAMS_LEVEL:
+        if not state.resumes or state.is_over:
             return False
         return connection.is_open and _now_s() >= self._retry_at_s
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from garbagetruck.client.connection import UNKNOWN_INCARNATION, Incarnation
+from garbagetruck.client.connection.connection import UNKNOWN_INCARNATION, Incarnation
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.records import LeaseRequest, LeaseState
+from garbagetruck.client.records.leases import LeaseRequest, LeaseState
 from garbagetruck.v1.temporary_pb2 import Place
 
 

@@ -15,14 +15,13 @@ from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import may_block_this_thread
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.temporary import end_ticket, ending, entering, hand_over, keep, keep_as, places, using
 from garbagetruck.client.temporary.calls import Call, Stage, run_without_loop
 from garbagetruck.client.temporary.creating import Creation
 from garbagetruck.client.temporary.entering import Borrow
 from garbagetruck.client.temporary.places import Location
 from garbagetruck.client.temporary.state import BlockState, Held, Terms
-from garbagetruck.client.temporary.using import is_ticket  # noqa: F401 - earlier releases defined it here
 from garbagetruck.v1.temporary_pb2 import Place
 
 

@@ -13,7 +13,7 @@ from functools import partial
 
 from garbagetruck.base.variables import read_variable
 from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, invalid
-from garbagetruck.client.records import Cleanup
+from garbagetruck.client.records.leases import Cleanup
 from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places, results
 from garbagetruck.client.temporary.fallback_things import FallbackThing
 from garbagetruck.client.temporary.leasing import Folder

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
-from garbagetruck.client.records import NOTHING, Duration
+from garbagetruck.client.records.leases import NOTHING, Duration
 from garbagetruck.client.temporary.blocks import Existing, New, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.places import Location

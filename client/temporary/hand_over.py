@@ -10,7 +10,7 @@ from typing import Any
 
 from garbagetruck.client.errors import Gone, LeaseLost, Refused, ResourceBeingCleaned, ResourceNotFound, Unavailable
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.temporary import buffers, fallback_things, open_files, places
 from garbagetruck.client.temporary.state import BlockState

@@ -7,7 +7,7 @@ block (I18). The lock is taken after the lease. It is released before the lease,
 from typing import Any
 
 from garbagetruck.client.connection.caller import to_seconds
-from garbagetruck.client.records import LeaseRequest
+from garbagetruck.client.records.leases import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block
 from garbagetruck.client.temporary import places

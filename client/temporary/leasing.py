@@ -11,22 +11,18 @@ from copy import copy
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from garbagetruck.base.levels import LOW_LEVEL_REMEDY
-from garbagetruck.base.roots import DRAWN_NAME, TEMPORARY_HOLDER
+from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.client.calls.keeps import TEMPORARY_REFUSALS, Kept
 from garbagetruck.client.calls.leases import Leases
-from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.connection import CallBackoff, Reply
 from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
 from garbagetruck.client.errors import (
     DeadlineExceeded,
-    FeatureNotBuilt,
-    FeatureNotEnabled,
     GarbageTruckError,
     Gone,
     LeaseLost,
     MemoryLow,
-    PermissionDenied,
     QuotaExceeded,
     Refused,
     ResourceBeingCleaned,
@@ -39,7 +35,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import LeaseRequest
+from garbagetruck.client.records.leases import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, retrieve_exception
 from garbagetruck.client.temporary import places
@@ -68,9 +64,6 @@ UNWANTED_TICKET_MS = 60_000
 
 After a failed `hand_over`, `end_undelivered_ticket` repeats the request to learn the ticket, and then ends it.
 """
-TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
-KEEP_LEVEL = 10
-KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
 NOT_RECORDED = "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of an `Unavailable` error that do not mean an outage.
@@ -144,10 +137,8 @@ class Leasing:
                 raise Unavailable("this call was not sent, because the calls queued before it got no answer")
             try:
                 answer = await call()
-            except Refused as error:
+            except Refused:
                 self._answered_s = loop.time()
-                if isinstance(error, FeatureNotBuilt):
-                    raise FeatureNotBuilt(TOO_OLD) from None
                 raise
             except DeadlineExceeded as error:
                 if timeout is not None:
@@ -238,8 +229,6 @@ class Leasing:
             found = await self._retry_through_outage(find_owner_or_reacquire, timeout)
         except Gone as error:  # a program would misread `Gone` as meaning that its ticket has expired
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
-        if found.header.feature_level < KEEP_LEVEL:
-            raise FeatureNotEnabled(KEEP_TOO_OLD)
         return found.is_alone
 
     async def refuse_if_being_erased(self, place: Place, ticket: str, timeout: float | None) -> None:
@@ -260,11 +249,8 @@ class Leasing:
         The response has the path as the nodes see it, which may differ from this process's view.
         """
         request = KeepRequest(place=None if ticket else place, ticket=ticket, **fields)
-        try:
-            with places.advising_on_unseen_root(None if ticket else place):
-                answer = await self._retry_through_outage(partial(self._send_keep, request, timeout), timeout)
-        except FeatureNotBuilt:
-            raise FeatureNotBuilt(KEEP_TOO_OLD) from None
+        with places.advising_on_unseen_root(None if ticket else place):
+            answer = await self._retry_through_outage(partial(self._send_keep, request, timeout), timeout)
         if answer.token:
             key = (self.caller.namespace, places.format_path_or_url(answer.place))
             self._leases.keeps.remember(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
@@ -280,12 +266,7 @@ class Leasing:
             await self.keep(place, ticket, timeout)
         except Refused as error:
             if error.metadata.get("leased") != "no":
-                if not isinstance(error, PermissionDenied | FeatureNotBuilt | FeatureNotEnabled):
-                    raise
-                # Older nodes do not send the metadata `leased`, so the client has to look for a lease itself.
-                found = await self.find_owner(None if ticket else place, ticket, timeout=timeout)
-                if found.resource or found.doubt or DRAWN_NAME.search(place.mount):
-                    raise
+                raise
             self.warn_once(
                 f"keep {error.reason}", f"{places.format_path_or_url(place)} {NOT_RECORDED}: {error.message}"
             )

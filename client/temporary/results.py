@@ -22,7 +22,6 @@ from garbagetruck.base.nfs import iter_path_lookups
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
-from garbagetruck.client.temporary.buffers import flush as flush  # noqa: PLC0414 - earlier releases defined it here
 
 PERMISSIONS = 0o777
 """The mode bits that a file from `keep_as` inherits from the file that it replaces.

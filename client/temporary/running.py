@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.connection.outage import BriefWait
 from garbagetruck.client.temporary.calls import has_running_loop
 

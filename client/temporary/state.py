@@ -12,7 +12,7 @@ from typing import override
 from garbagetruck.base.in_use import Lock
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.errors import GarbageTruckError, invalid
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block
 from garbagetruck.client.temporary import places

@@ -23,8 +23,8 @@ from pathlib import Path
 
 from garbagetruck.base.hosts import HostError, ensure_host_id, fingerprint_root_folder, host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S, NS_PER_US
-from garbagetruck.client.connection import CallBackoff, Connection
 from garbagetruck.client.connection.caller import build_message
+from garbagetruck.client.connection.connection import CallBackoff, Connection
 from garbagetruck.client.connection.portal import NOT_CONNECTED
 from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.client.errors import (
@@ -238,8 +238,8 @@ class _PollFailures:
         """Record a failed Poll, and raise `error` if the worker must stop.
 
         The worker stops if the error `HostInUse` persists, or if the cluster refuses the worker before ever accepting
-        it. A refusal with `FeatureNotEnabled` does not stop it, because a new or upgraded cluster enables the feature
-        soon.
+        it. A refusal with `FeatureNotEnabled` does not stop it, because a new cluster enables workers once each of its
+        nodes has started.
         """
         now_s = self._now_s()
         if self._since_s is None:

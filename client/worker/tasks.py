@@ -29,7 +29,7 @@ from garbagetruck.base.printing import truncate_message
 from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer

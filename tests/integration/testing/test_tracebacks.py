@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 import garbagetruck
-from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.connection.portal import Portal, SyncContext
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 

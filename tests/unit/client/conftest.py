@@ -38,7 +38,9 @@ async def node(_idle_time) -> AsyncIterator[Node]:
 
 @pytest.fixture
 async def scene(clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    monkeypatch.setattr("garbagetruck.client.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.01)
+    monkeypatch.setattr(
+        "garbagetruck.client.connection.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.01
+    )
     monkeypatch.setattr("garbagetruck.client.session.heartbeat.RETRY_SHARE_MAX", 0.0002)
     monkeypatch.setattr("garbagetruck.client.session.holdings.KEEP_RETRY_S_MAX", 0.01)
     async with scene_of(clock) as built:

@@ -56,7 +56,7 @@ class Node:
     address: str = ""
     calls: list[tuple[str, Any]] = field(default_factory=list)
     script: dict[str, list[Answer]] = field(
-        default_factory=lambda: {"ListMembers": [cluster_pb2.ListMembersResponse(header={"feature_level": 7})]}
+        default_factory=lambda: {"ListMembers": [cluster_pb2.ListMembersResponse()]}
     )
     trailing: tuple[tuple[str, str], ...] = ()
     server: grpc.aio.Server | None = None

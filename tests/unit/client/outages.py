@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 
 from garbagetruck.client import Brake, CleanupSettings, connect
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
 from tests.unit.api.stand import stand
 from tests.unit.client.fake_cluster import world
@@ -96,11 +95,11 @@ async def hold(session, name, until, **more):
 
 
 @asynccontextmanager
-async def scene_of(clock, *, level=LEVEL_NEWEST, timeout=PATIENCE_S):
+async def scene_of(clock, *, timeout=PATIENCE_S):
     async with (
-        stand(level=level) as api,
+        stand() as api,
         connect(f"127.0.0.1:{api.port}", world=world(clock), timeout=timeout) as truck,
     ):
-        cleanup = CleanupSettings(silence_wait_ms=0 if level >= 11 else None)  # so that a cut ends a session
+        cleanup = CleanupSettings(silence_wait_ms=0)  # so that a cut ends a session
         await truck.namespaces.set(brake=Brake(enabled=False), cleanup=cleanup)
         yield Scene(api, truck, clock)

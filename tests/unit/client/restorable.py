@@ -66,7 +66,7 @@ class Cluster:
         return {"cluster_id": self.cluster_id, "incarnation": str(self.incarnation)}
 
     def _header(self) -> header_pb2.ResponseHeader:
-        return header_pb2.ResponseHeader(cluster_id=self.cluster_id, incarnation=self.incarnation)
+        return header_pb2.ResponseHeader(cluster_id=self.cluster_id, incarnation=self.incarnation, feature_level=13)
 
     async def _require_session(self, session_id: str, context: Any) -> None:
         if session_id not in self.sessions:

@@ -6,7 +6,7 @@ from typing import Never
 import grpc.aio
 import pytest
 
-from garbagetruck.client.connection import Attempts
+from garbagetruck.client.connection.connection import Attempts
 
 
 async def silence() -> Never:

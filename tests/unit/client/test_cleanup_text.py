@@ -1,5 +1,8 @@
 """The text form of a cleanup."""
 
+import copy
+import pickle
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -36,3 +39,9 @@ def test_any_number_of_parameters_stand_before_the_colon():
 def test_a_doubtful_text_is_refused(text):
     with pytest.raises(InvalidArgument, match="s3,bucket=media:key=a"):
         parse_cleanup_argument(text)
+
+
+def test_cleanup_can_be_hashed_copied_and_pickled():
+    cleanup = Cleanup("s3", bucket="media", key="a")
+    same = [Cleanup("s3", key="a", bucket="media"), copy.deepcopy(cleanup), pickle.loads(pickle.dumps(cleanup))]
+    assert {*same, Cleanup("s3", key="b")} == {cleanup, Cleanup("s3", key="b")}

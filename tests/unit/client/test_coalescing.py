@@ -7,7 +7,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import errors
-from garbagetruck.v1 import cluster_pb2, lease_pb2
+from garbagetruck.v1 import lease_pb2
 from tests.unit.api.stand import stand
 from tests.unit.client.fake_cluster import abort, acquired, hang, lease, refusal, truck_of, unavailable
 
@@ -19,7 +19,7 @@ async def grant_all(request, context):
 
 
 def batch_of(*results):
-    return lease_pb2.BatchAcquireResponse(header={"feature_level": 7}, results=results)
+    return lease_pb2.BatchAcquireResponse(results=results)
 
 
 def together(*calls):
@@ -42,7 +42,7 @@ async def test_only_concurrent_calls_are_batched(node):
         await asyncio.gather(*map(truck.renew, leases))
         await asyncio.gather(*(truck.release(each, keep_resource=each.id == "b") for each in leases))
         await truck.acquire("d")
-    assert len(node.calls) == len(node.script)
+    assert sorted(name for name, _ in node.calls) == sorted(node.script.keys() - {"ListMembers"})
     assert [(each.lease_id, each.keep_resource) for each in node.requests("Release")] == [("b", True)]
     assert [(each.lease_ids, each.keep_resource) for each in node.requests("BatchRelease")] == [(["a", "c"], False)]
 
@@ -125,20 +125,6 @@ async def test_hung_batch_blocks_no_other_call(node):
         with pytest.raises(asyncio.CancelledError):
             await stuck
         await ended.wait()
-
-
-async def test_older_cluster_gets_no_unsupported_field(node, clock):
-    node.answer("ListMembers", cluster_pb2.ListMembersResponse())
-    node.answer("Acquire", acquired())
-    async with truck_of([node], clock, timeout=60) as truck:
-        await asyncio.gather(*map(truck.acquire, "ab"))
-        refused = await together(
-            truck.acquire("a", existing=True),
-            truck.acquire("a", cleanup=[FILE, "file:path=b"]),
-            truck.acquire_many([garbagetruck.LeaseRequest(resource="a", request_id="1")]),
-        )
-    assert {type(each) for each in refused} == {errors.FeatureNotEnabled}
-    assert [name for name, _ in node.calls if name != "ListMembers"] == ["Acquire"] * 2
 
 
 async def test_i1_i11_denied_retry_keeps_outcome_unknown(node, clock):

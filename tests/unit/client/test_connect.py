@@ -13,7 +13,7 @@ import pytest
 
 from garbagetruck import Cleanup, DeadlineExceeded, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
 from garbagetruck.base.hosts import get_holder_hostname
-from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.connection.failures import build_not_sent_error
 from garbagetruck.client.world import boottime_ns, real_world
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2

@@ -107,7 +107,6 @@ async def test_i20_no_other_end_is_a_success(node, truck, answer, kind, words):
     [
         (unavailable_for_long("NO_LEADER"), errors.Unavailable, "NO_LEADER"),
         (refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"), errors.OutcomeUnknown, "OUTCOME_UNKNOWN"),
-        (refusal(grpc.StatusCode.UNIMPLEMENTED, ""), errors.FeatureNotBuilt, "upgrade the cluster"),
     ],
 )
 async def test_a_mark_that_fails_is_not_waited_for(node, truck, answer, kind, words):

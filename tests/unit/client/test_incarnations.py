@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.client.connection import UNKNOWN_INCARNATION, Incarnation, LatestIncarnation
+from garbagetruck.client.connection.connection import UNKNOWN_INCARNATION, Incarnation, LatestIncarnation
 from garbagetruck.client.errors import Unavailable
 from garbagetruck.v1 import cluster_pb2, header_pb2
 from tests.unit.client.fake_cluster import FakeClock, Node, truck_of

@@ -2,7 +2,6 @@
 
 import asyncio
 
-import grpc
 import pytest
 
 from garbagetruck import OutcomeUnknown, connect, connect_sync
@@ -10,9 +9,7 @@ from garbagetruck.client.session import leaked_leases
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import refusal, truck_of
 from tests.unit.client.outages import GRACE_S, TTL_S, thing
-from tests.unit.client.sessions import serve_session
 
 
 def swallow_acquires(scene, monkeypatch):
@@ -129,18 +126,6 @@ async def test_acquire_with_caller_id_is_not_released(scene, monkeypatch):
             await heartbeat(scene, session)
         assert (await session.acquire("a", request_id="mine")).id == swallowed[0].lease_id
         assert scene.leased() == ["a"]
-
-
-async def test_older_cluster_gets_one_release_attempt(node, clock, caplog):
-    beats = serve_session(node, 60_000)
-    node.answer("Acquire", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
-    node.answer("BatchRelease", refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"))
-    async with truck_of([node], clock) as truck, truck.session(holder="h", ttl=TTL_S) as session:
-        with pytest.raises(OutcomeUnknown):
-            await session.acquire("a")
-        await eventually(lambda: "until the session ends" in caplog.text)
-        await beats.cause(2, clock)
-    assert len(node.requests("BatchRelease")) == len(node.requests("Acquire")) == 1
 
 
 async def test_a_block_can_decorate_a_function(scene):

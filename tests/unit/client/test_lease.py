@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.client.errors import LeaseEnded, LeaseLost, OutcomeUnknown, Unavailable
 from garbagetruck.client.lease import Deadline, Described, Lease, Lost
-from garbagetruck.client.records import LeaseSummary
+from garbagetruck.client.records.leases import LeaseSummary
 from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import lease_pb2

@@ -10,7 +10,7 @@ from garbagetruck.cluster.machine.records.operations import AcquireLease, ClaimC
 from garbagetruck.v1 import lease_pb2, session_pb2
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import acquired, refusal, truck_of
-from tests.unit.client.outages import GRACE_S, TTL_S, hold, scene_of, thing
+from tests.unit.client.outages import GRACE_S, TTL_S, hold, thing
 from tests.unit.client.restorable import ENDED
 from tests.unit.client.sessions import serve_session
 
@@ -125,31 +125,21 @@ async def test_closing_an_expired_session_opens_no_other(scene):
     assert scene.calls("OpenSession") == 1
 
 
-async def test_i1_older_cluster_loses_only_expired_leases(clock):
-    async with scene_of(clock, level=7) as scene, scene.session(resume=True) as session:
-        lease = await session.acquire(**thing("a"))
-        scene.pass_in_cluster(TTL_S + 1)
-        await session.acquire(**thing("b"))
-        assert (lease.lost.is_set(), scene.leased()) == (True, ["b"])
-
-
-async def test_i1_grant_without_generation_loses_lease(node, clock):
-    """An older node ignores `generation`."""
+async def test_i1_expired_lease_without_generation_is_lost(node, clock):
+    """Its name may belong to a newer resource by now."""
     beats = serve_session(node, 60_000)
     opened = [session_pb2.OpenSessionResponse(session={"id": each, "remaining_ms": 60_000}) for each in "12"]
     node.answer("OpenSession", *opened)
-    node.answer("Acquire", acquired(session_id="1", generation=7))
+    node.answer("Acquire", acquired(session_id="1"))
     node.answer("RenewSession", refusal(ENDED, "SESSION_ENDED", metadata={"end_reason": "expired"}), beats)
     expired = refusal(ENDED, "LEASE_ENDED", metadata={"end_reason": "session_expired"})
     node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": expired}]))
-    node.answer("BatchAcquire", lease_pb2.BatchAcquireResponse(results=[{"lease": acquired(id="blind").lease}]))
-    node.answer("BatchRelease", lease_pb2.BatchReleaseResponse())
     async with truck_of([node], clock) as truck, truck.session(holder="h", ttl=TTL_S, resume=True) as session:
         lease = await session.acquire("a")
         clock.advance(TTL_S)
-        (released,) = await eventually(lambda: node.requests("BatchRelease"))
-        assert (list(released.lease_ids), released.on_behalf) == (["blind"], True)
-        assert (lease.lost.is_set(), lease.id) == (True, "lease-1")
+        await eventually(lease.lost.is_set)
+        assert "generation" in lease.lost.reason
+    assert node.requests("BatchAcquire") == []
 
 
 async def test_i15_resumes_again_if_the_new_session_expires_first(scene, monkeypatch):

@@ -2,7 +2,7 @@
 
 import random
 
-from garbagetruck.client import connection
+from garbagetruck.client.connection import connection
 
 
 def test_delays_grow_to_bound_with_jitter() -> None:

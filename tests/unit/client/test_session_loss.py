@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck import LeaseLost, SessionEnded, SessionLost, Unavailable, connect_sync
 from tests.support.waiting import eventually
-from tests.unit.client.outages import GRACE_S, TTL_S, Gone, hold, scene_of, thing
+from tests.unit.client.outages import GRACE_S, TTL_S, Gone, hold, thing
 
 
 async def test_i15_lost_lease_protects_until_block_ends(scene):
@@ -101,17 +101,6 @@ async def test_closing_without_running_work_delays_no_cleanup(scene):
         await session.acquire(**thing("a"))
     scene.pass_in_cluster(0)
     assert scene.due(GRACE_S + 1) == ["a"]
-
-
-async def test_i15_older_cluster_lets_busy_session_expire(clock):
-    async with scene_of(clock, level=6) as scene:
-        session, done = await scene.session(), asyncio.Event()
-        block, _ = await hold(session, "a", done)
-        await session.close()
-        done.set()
-        with pytest.raises(LeaseLost):
-            await block
-        assert scene.due(TTL_S - 1) == []
 
 
 async def test_i15_sync_block_sees_client_close(scene):

@@ -46,9 +46,8 @@ async def test_i15_stream_counts_before_the_body_begins(scene):
     await eventually(lambda: not streams(scene.api))
 
 
-@pytest.mark.parametrize(("level", "resume"), [(9, True), (10, False)])
-async def test_no_stream_without_resume_or_on_an_older_cluster(clock, level, resume):
-    async with scene_of(clock, level=level) as scene, scene.session(resume=resume) as session:
+async def test_no_stream_without_resume(scene):
+    async with scene.session(resume=False) as session:
         await session.acquire(**thing("a"))
         assert not attempts(scene.api)
 

@@ -9,8 +9,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck import client
-from garbagetruck.client import records
-from garbagetruck.client.records import overview, translate
+from garbagetruck.client.records import leases, overview, translate
 from garbagetruck.cluster.api.parsing import is_repeated
 from garbagetruck.v1 import (
     cleanup_pb2,
@@ -35,9 +34,9 @@ TRANSLATED = [
     (resource_pb2.ExplainResponse, partial(translate.record_from_message, client.Story)),
 ]
 KINDS = [
-    (records.LeaseState, lease_pb2.LeaseState, "LEASE_STATE_"),
-    (records.SessionState, session_pb2.SessionState, "SESSION_STATE_"),
-    (records.ResourceState, resource_pb2.ResourceState, "RESOURCE_STATE_"),
+    (leases.LeaseState, lease_pb2.LeaseState, "LEASE_STATE_"),
+    (leases.SessionState, session_pb2.SessionState, "SESSION_STATE_"),
+    (leases.ResourceState, resource_pb2.ResourceState, "RESOURCE_STATE_"),
     (overview.NodeRole, cluster_pb2.NodeRole, "NODE_ROLE_"),
     (overview.MemberRole, cluster_pb2.MemberRole, "MEMBER_ROLE_"),
 ]
@@ -116,7 +115,7 @@ def test_every_api_enum_value_has_client_value(words: Any, enum: Any, prefix: st
 
 def test_newer_enum_is_unknown_and_absent_is_none() -> None:
     found = translate.record_from_message(client.Resource, resource_pb2.Resource(state=99))
-    assert found.state is records.ResourceState.UNKNOWN
+    assert found.state is leases.ResourceState.UNKNOWN
     assert (found.outcome, found.claim, found.cleanup) == (None, None, None)
 
 
@@ -125,11 +124,11 @@ def test_newer_event_type_is_unknown() -> None:
 
 
 def test_cleanup_round_trips() -> None:
-    cleanup = records.Cleanup("http", url="a", method="DELETE")
+    cleanup = leases.Cleanup("http", url="a", method="DELETE")
     message = translate.build_cleanup_message(cleanup)
     assert isinstance(message, cleanup_spec_pb2.CleanupSpec)
-    assert translate.record_from_message(records.Cleanup, message) == cleanup
-    assert hash(translate.record_from_message(records.Cleanup, message)) == hash(cleanup)
+    assert translate.record_from_message(leases.Cleanup, message) == cleanup
+    assert hash(translate.record_from_message(leases.Cleanup, message)) == hash(cleanup)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.0, 0), (0.0004, 0), (0.1, 100), (30.0, 30_000), (-1.0, -1_000)])

@@ -7,7 +7,7 @@ import pytest
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings, Limits
 from garbagetruck.client.errors import InvalidArgument
-from garbagetruck.client.records import LeaseRequest
+from garbagetruck.client.records.leases import LeaseRequest
 from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
 
 

@@ -21,7 +21,9 @@ IN_USE = refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE")
 
 @pytest.fixture(autouse=True)
 def _quick_retries(monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.002)
+    monkeypatch.setattr(
+        "garbagetruck.client.connection.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.002
+    )
 
 
 @pytest.fixture
