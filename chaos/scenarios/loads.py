@@ -130,7 +130,6 @@ class LoadTest:
     process: sessions.SessionProcess
     batch_ms: float
     ttl_s: float
-    timed: bool = True
     _lost: int = 0
 
     async def run(self, load: Load) -> None:
@@ -156,18 +155,17 @@ class LoadTest:
             seen = await self._check_no_session_was_lost()
         changes = await stage.term() - term
         stage.add_measurements_to_report(**asdict(seen), leader_changes=changes)
-        if self.timed:
-            bound = f"{RENEWAL_BATCHES_P99_MAX} times the {self.batch_ms:.0f} ms of an unloaded batch"
-            stage.check_timing(
-                f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
-                holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * self.batch_ms,
-                stalled_ms=seen.sessions_stalled_ms,
-            )
-            stage.check_timing(
-                f"the leader must not change; new terms: {changes}",
-                holds=not changes,
-                stalled_ms=seen.sessions_stalled_ms,
-            )
+        bound = f"{RENEWAL_BATCHES_P99_MAX} times the {self.batch_ms:.0f} ms of an unloaded batch"
+        stage.check_timing(
+            f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
+            holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * self.batch_ms,
+            stalled_ms=seen.sessions_stalled_ms,
+        )
+        stage.check_timing(
+            f"the leader must not change; new terms: {changes}",
+            holds=not changes,
+            stalled_ms=seen.sessions_stalled_ms,
+        )
 
     async def run_watchers_under_load(self, count: int, *, leases: int) -> None:
         """Run `count` watchers while one caller acquires `leases` leases as fast as it can."""

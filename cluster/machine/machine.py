@@ -40,7 +40,6 @@ from garbagetruck.cluster.machine.records import (
     Resource,
     codec,
     features,
-    forms,
     operations,
     sentences,
     validation,
@@ -114,14 +113,6 @@ class Machine(Queries):
             return None
         level = min(self.feature_level, self.level)
         return level if level > self.level_used and features.for_level(level).adoption else None
-
-    def to_compatible_verdict(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
-        """Return an operator's decision about a cleanup in a wire format that every member can read.
-
-        Until the cluster has enabled `Features.all_verdicts`, a plain "retry" or "discard" decision must be written to
-        the log in a shorter encoding.
-        """
-        return verdict if self.features.all_verdicts else forms.to_short_verdict_form(verdict)
 
     def apply(self, payload: bytes) -> Applied:
         """Apply one log entry, and return its result.

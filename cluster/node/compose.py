@@ -513,6 +513,7 @@ def build_api_server(node: NodeParts) -> ApiServer:
         draw_id=make_id_generator(world.random),
         limits=ApiLimits(**asdict(settings.api), connections_max=connections_max),
         has_caught_up=lambda: core.enrolment.registered,
+        reason_not_serving=core.gate.reason_closed,
     )
     return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
 

@@ -27,6 +27,7 @@ from garbagetruck.cluster.machine.records import (
     codec,
 )
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format, required_feature_level
+from garbagetruck.cluster.machine.records.forms import to_short_verdict_form
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
@@ -366,15 +367,17 @@ class MachineDriver:
         seen = self.resource(name)
         return KeepCleanup(self.namespace, name, seen.generation, seen.revision, whole, because)
 
+    def in_form_of_level(self, verdict):
+        """The verdict as the releases wrote it at the level in use."""
+        return verdict if self.machine.features.all_verdicts else to_short_verdict_form(verdict)
+
     def retrying(self, name: str = "r", request_id: str = "") -> OfResource:
         """A retry in the form of the level in use."""
-        return self.machine.to_compatible_verdict(
-            replace(self.settling(OperatorVerdict.RETRY, name, request_id), reason="")
-        )
+        return self.in_form_of_level(replace(self.settling(OperatorVerdict.RETRY, name, request_id), reason=""))
 
     def discarding(self, name: str = "r", request_id: str = "") -> OfResource:
         """A discard in the form of the level in use."""
-        return self.machine.to_compatible_verdict(
+        return self.in_form_of_level(
             replace(self.settling(OperatorVerdict.DISCARD, name, request_id), reason="not ours")
         )
 

@@ -70,11 +70,6 @@ class MemberQueries(StateReader):
         """
         return self._state.features
 
-    @property
-    def readable_features(self) -> Features:
-        """The features that all members are new enough to read in the log. They follow from `feature_level`."""
-        return features.for_level(self.feature_level)
-
     def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
         """Return a refusal if one of these operations is too new for the cluster's feature level, and otherwise None.
 

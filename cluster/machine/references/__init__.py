@@ -6,7 +6,7 @@ The state knows where rows decide, but not which files they hold. The leader ask
 Files, from the top:
 - `dropped_rows` makes an orphan of a file whose row is gone.
 - `places` records a place, and keeps its files when it ends.
-- `stopgaps` protects a place while the cluster is too old to record it.
+- `stopgaps` ends the stored pauses that protected a place before it was recorded.
 - `place_relations` relates targets to places.
 - `queries` answers the node's questions.
 

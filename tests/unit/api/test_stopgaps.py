@@ -7,7 +7,7 @@ from garbagetruck.cluster.machine.references import stopgaps
 from tests.unit.api.callers import Caller
 from tests.unit.api.declared import TARGET, declare
 
-HOLD = stopgaps.name_hold(TARGET)
+HOLD = "references-0123abcd"
 
 
 def apply(api, operation, *arguments, **fields):
@@ -29,7 +29,7 @@ async def test_stored_pause_for_a_place_can_be_resumed(api):
 
 async def test_stored_hold_for_a_place_can_be_removed(api):
     apply(api, AcquireLease, "lease", "a", "holder", 1_000, cleanup=CleanupSpec("file", (), f"{TARGET}/a"))
-    apply(api, PlaceHold, stopgaps.ACTOR, "a", HOLD, stopgaps.HOLD_REASON)
+    apply(api, PlaceHold, stopgaps.ACTOR, "a", HOLD, "rows may refer to this file")
     declare(api)
     await Caller(api.channel)("Unhold", resource="a", hold_id=HOLD)
     assert not api.gateway.machine.resource("default", "a").holds

@@ -182,13 +182,13 @@ def dead_letter_at_level_6() -> MachineDriver:
 def test_i6_old_and_new_verdict_forms_are_one_request(verdict, upgraded_first):
     log = dead_letter_at_level_6()
     new = replace(log.settling(verdict, request_id="q"), reason="")
-    old = log.machine.to_compatible_verdict(new)
+    old = log.in_form_of_level(new)
     assert required_batch_format([old]) == 1
     if upgraded_first:
         log.upgrade()
-    first = accepted(log.one(log.machine.to_compatible_verdict(new)), ResourceChanged)
+    first = accepted(log.one(log.in_form_of_level(new)), ResourceChanged)
     log.upgrade()
-    assert log.machine.to_compatible_verdict(new) == new
+    assert log.in_form_of_level(new) == new
     digest = log.machine.digest()
     assert log.many(new, old) == (first, first)
     assert log.machine.digest() == digest
