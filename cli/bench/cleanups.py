@@ -200,8 +200,6 @@ async def _resume_and_time_cleanups(
 
     Return the time they took, and the concurrent renewals' latencies.
     """
-    # When S3 objects are cleaned, poll a follower. A leader that runs an older version may be too busy to respond.
-    watched = subject.follower if subject.processes.minio else subject.leader
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     wait_s = LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN
     run.print_progress("resuming cleanups")
@@ -213,7 +211,7 @@ async def _resume_and_time_cleanups(
         async with run_in_background(*probe_loops):
             with run.timed() as cost:
                 await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
-                await wait_for_usage([watched], CLEANED, "resources", 0, wait_s=wait_s)
+                await wait_for_usage([subject.leader], CLEANED, "resources", 0, wait_s=wait_s)
     return cost, renewals
 
 

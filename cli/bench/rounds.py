@@ -31,6 +31,7 @@ TARGETS = ("self", "etcd", "postgres", "closed")
 
 Any other value is a path to another version of GarbageTruck: a checkout, or a Python that has it installed.
 """
+TARGET_VERSION_MIN = (0, 8)
 POSTGRES_MODULES = {"lifecycle": "postgres", "block": "blocks.on_postgres", "upload": "blocks.on_postgres"}
 """The module that runs each scenario on PostgreSQL. It is imported late, because asyncpg is optional."""
 
@@ -59,7 +60,7 @@ def select_scenarios(names: list[str], target: str, endpoints: str | None) -> li
 
 
 def _check_requirements(names: Sequence[str], target: str) -> None:
-    """Raise `UsageError` if a scenario needs a missing program or package, or a newer version of the target."""
+    """Raise `UsageError` if a scenario needs a missing program or package, or if the target is too old."""
     if target == "etcd" and shutil.which("etcd") is None:
         raise UsageError("--target etcd needs the program `etcd` on the PATH; install it")
     if target == "postgres" and not POSTGRES_MODULES.keys() >= set(names):
@@ -68,10 +69,9 @@ def _check_requirements(names: Sequence[str], target: str) -> None:
         raise UsageError(f"--target postgres needs the extra `postgres`; {pods.advise_on_installing('asyncpg')}")
     if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("botocore")):
         raise UsageError("cleaning objects needs the program `minio` on the PATH, and the extra `s3`; install them")
-    if target not in TARGETS:
-        other = _read_target_version(target)
-        if newer := [name for name in names if SCENARIOS[name].version_min > other]:
-            raise UsageError(f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}")
+    if target not in TARGETS and (version := _read_target_version(target)) < TARGET_VERSION_MIN:
+        found, oldest = (".".join(map(str, each)) for each in (version, TARGET_VERSION_MIN))
+        raise UsageError(f"{target} has version {found}; compare with {oldest} or later")
 
 
 def _python_for_target(target: str) -> str:

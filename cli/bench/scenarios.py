@@ -65,11 +65,9 @@ class Scenario:
     """True if the scenario could harm a real cluster, so that it is refused with --endpoints."""
     by_name_only: bool = False
     """True if the scenario runs only when it is named, for example because it is slow or needs another program."""
-    storage: str = "directory"
+    storage: str = "none"
     handlers: str = ""
     minio: bool = False
-    version_min: tuple[int, ...] = ()
-    """The oldest version of GarbageTruck that can run the scenario."""
 
 
 # -- Single calls ------------------------------------------------------------------------------------------------------
@@ -633,19 +631,14 @@ SCENARIOS = {
         keeps.measure_keeps,
         "acquires on a cluster with a million kept resources, compared with a cluster that has none",
         storage=keeps.STORAGE,
-        version_min=(0, 3),
     ),
     "workers": _large_scenario(
-        workers.measure_workers,
-        "idle workers, and orphans on hosts that have no worker",
-        handlers=workers.HANDLERS,
-        version_min=(0, 3),
+        workers.measure_workers, "idle workers, and orphans on hosts that have no worker", handlers=workers.HANDLERS
     ),
     "cleanup-worker": _large_scenario(
         cleanups.measure_worker_cleanups,
         "ten thousand cleanups through one worker that does nothing",
         handlers=cleanups.WORKER_HANDLERS,
-        version_min=(0, 3),
     ),
     "cleanup-prefix": _large_scenario(
         cleanups.measure_prefix_cleanup, "a hundred thousand objects below one prefix on MinIO", minio=True
@@ -657,13 +650,7 @@ SCENARIOS = {
         lifecycle.measure_lifecycle, "files are leased, created, and deleted when their leases expire"
     ),
     "list": _large_scenario(measure_listing, "listing a hundred thousand leases and their resources, page by page"),
-    "temp-file": _large_scenario(
-        temporary.measure_temp_file, "temp_file blocks, compared with session.lease blocks", version_min=(0, 4)
-    ),
-    "block": _large_scenario(
-        on_cluster.measure, "four programs that each run one temp_file block at a time", version_min=(0, 7)
-    ),
-    "upload": _large_scenario(
-        on_cluster.measure, "four programs that each pass one upload at a time with a ticket", version_min=(0, 7)
-    ),
+    "temp-file": _large_scenario(temporary.measure_temp_file, "temp_file blocks, compared with session.lease blocks"),
+    "block": _large_scenario(on_cluster.measure, "four programs that each run one temp_file block at a time"),
+    "upload": _large_scenario(on_cluster.measure, "four programs that each pass one upload at a time with a ticket"),
 }

@@ -103,7 +103,7 @@ class Throwaway:
     benchmark's process is killed before `stop`, the nodes exit by themselves, but the temporary folder remains.
     """
 
-    storage: str = "directory"
+    storage: str = "none"
     """The value of --storage for `garbagetruck up`. With `postgres`, `up` starts its own PostgreSQL server."""
     closed: bool = False
     """True to run the cluster with TLS and access control."""

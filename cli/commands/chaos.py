@@ -169,10 +169,9 @@ def check_mutants(
     A mutant is the code with one safeguard disabled. A control run without any mutant comes first. Exit code 0: all
     mutants were caught; 1: at least one was not; 3: some runs were inconclusive.
     """
-    from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
+    from garbagetruck.chaos.mutants.table import MUTANTS
 
-    names = [FORMER_NAMES.get(each, each) for each in name or ()]
-    chosen = _select_by_name(names, MUTANTS, "`garbagetruck chaos mutants --list` shows the valid names")
+    chosen = _select_by_name(name or (), MUTANTS, "`garbagetruck chaos mutants --list` shows the valid names")
     if list_:
         _print_mutant_list(chosen, output)
         return

@@ -22,7 +22,7 @@ from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.references import PlacePreview
-from garbagetruck.base.waits import DO_NOT_RESUME, END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
+from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
     get_record_cleanups,
@@ -296,7 +296,6 @@ def _parse_states(texts: list[str], *, implies_done: bool) -> list[ResourceState
 
     `implies_done` is True if other flags, such as --since, imply `--state done`.
     """
-    texts = [DONE if each == ResourceState.CLEANED else each for each in texts]  # "cleaned" is an alias of "done"
     pending = [ResourceState(each) for each in validate_choices(texts, STATES, "state") if each != DONE]
     if DONE not in texts and not implies_done:
         return pending
@@ -447,8 +446,7 @@ def resume(
     """End a pause, or release a brake.
 
     With -A it lifts every cluster-wide pause, including one that a restore or a fault caused, so read `status` first.
-    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait, and for a
-    pause that protects a place during an upgrade.
+    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait.
     """
     if end_wait and release_brake:
         raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
@@ -462,8 +460,6 @@ def resume(
         )
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
-    if not (end_wait or all_namespaces):
-        _confirm_ending_pause_for_place(invocation)
 
     async def resume_and_list_notices(truck: Truck) -> list[Notice]:
         await truck.cleanups.resume(
@@ -485,19 +481,6 @@ def resume(
     print_result(invocation.output, fields, "namespace", sentence)
     for each in left:
         print_note(f"- {printable(each.description)}")
-
-
-def _confirm_ending_pause_for_place(invocation: Invocation) -> None:
-    """Warn and ask for confirmation if the namespace's pause protects a place that is not recorded yet."""
-
-    async def is_pause_needed(truck: Truck) -> bool:
-        with suppress(Refused):  # the command itself reports a missing permission
-            notices = (await truck.status()).cleanup.held_back
-            return any(each.namespace == invocation.namespace and DO_NOT_RESUME in each.description for each in notices)
-        return False
-
-    if run_with_client(invocation, is_pause_needed):
-        invocation.confirm_or_warn(f"The pause of {invocation.namespace} protects a declared place; {DO_NOT_RESUME}.")
 
 
 def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) -> None:
@@ -1306,7 +1289,7 @@ def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str
             "CLEANUP_CONFLICT",
             f"not discarded, because it also has a cleanup outside this host; {forget} discards all its cleanups",
         )
-    # An older node does not report a lease as a heartbeat until its first renewal, so check `expected_end` too.
+    # The response may not have room for all leases, so check `expected_end` too.
     end = resource.expected_end
     is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
     if not is_renewed:

@@ -45,7 +45,7 @@ def docs(
     if not pages:
         fail("the manual is not installed", Exit.NOT_FOUND)
     pages |= {each: (file, "code") for each, file in README_PAGES.items()}
-    short = name.removeprefix("docs/").removesuffix(".md")
+    short = name.removesuffix(".md")
     found = pages[short][0] if short in pages else next(filter(Path.exists, _candidate_paths(name)), None)
     if found is None:
         similar = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)
@@ -70,10 +70,10 @@ def _candidate_paths(name: str) -> list[Path]:
     first = name.split("/", maxsplit=1)[0]
     if name.rstrip("/") == "client/node":
         return [PACKAGE / name]
-    if first in {"", "deploy", "examples", "README.md"}:
+    if first in {"", "deploy", "examples", "README.md", "CHANGELOG.md"}:
         return [SHARE / name]
     rest = name.removeprefix("docs").lstrip("/") if first == "docs" else name
-    return [MANUAL / part / f"{rest}{suffix}" for suffix in ("", ".md") for part in ("", *PARTS)]
+    return [MANUAL / rest, MANUAL / f"{rest}.md"]
 
 
 def _read_page_title(page: Path) -> str:

@@ -43,10 +43,8 @@ def _build_setting_column(setting: Setting) -> Column:
 
     def format_value(row: Fields) -> object:
         value = row[setting.section][setting.field]
-        if value is None and setting.default is None:
+        if value is None:
             return ""
-        if value is None:  # The cluster is too old for the setting, which is therefore off.
-            value = 0
         return format_duration(value) if setting.unit is Unit.MILLISECONDS else value
 
     return Column(setting.title.upper(), format_value, wide=True)

@@ -474,12 +474,11 @@ def explanation_to_json(name: str, story: Story) -> shapes.Fields:
 
 
 def _active_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
-    """Convert an active lease into JSON values. The renewal times are null if an older cluster does not report them."""
-    known = lease.renewed_ms > 0
+    """Convert an active lease into JSON values."""
     return shapes.to_json(lease) | {
         "created_at": shapes.format_utc_or_none(lease.created_wall_ms),
-        "renewed_ago_ms": clock_ms - lease.renewed_ms if known else None,
-        "ends_ms": lease.renewed_ms + lease.ttl_ms if known else None,
+        "renewed_ago_ms": clock_ms - lease.renewed_ms,
+        "ends_ms": lease.renewed_ms + lease.ttl_ms,
     }
 
 
@@ -609,8 +608,6 @@ def _describe_active_lease(lease: LeaseSummary, clock_ms: int) -> str:
     ends = f"ends in {_format_whole_seconds(lease.remaining_ms)} unless it is renewed"
     if lease.kind == LeaseKind.TIMER:
         return f"a timer, {ends}"
-    if not lease.renewed_ms:
-        return ends
     what = f"session {lease.session_id} renewed" if lease.session_id else "renewed"
     return f"{what} {_format_whole_seconds(clock_ms - lease.renewed_ms)} ago, {ends}"
 

@@ -19,7 +19,7 @@ from garbagetruck.cli.calling import allow_unusable_token, run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.importing.importer import Importer, ImportReport
 from garbagetruck.cli.importing.lines import Templates, read_lines
-from garbagetruck.cli.listings import Format
+from garbagetruck.cli.listings.formats import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, spool_input
 from garbagetruck.cli.output.errors import add_error_command, describe_invalid_field
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record

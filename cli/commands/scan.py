@@ -22,10 +22,10 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option, filter_option
 from garbagetruck.cli.calling import build_client_or_raise, run_with_client
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
-from garbagetruck.cli.listings import Format, Pattern, Template
+from garbagetruck.cli.listings.formats import Format
 from garbagetruck.cli.listings.rows import BUCKET
 from garbagetruck.cli.listings.spool import LINES_MAX
-from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.listings.template import NAME_WORDS, Pattern, Template
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import fail, format_local_time, print_note
 from garbagetruck.cli.output.shapes import format_utc_or_none

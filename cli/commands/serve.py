@@ -16,7 +16,7 @@ from garbagetruck.cli.commands.config import (
     ensure_certificates,
     load_settings_or_exit,
 )
-from garbagetruck.cli.output.render import fail, print_note
+from garbagetruck.cli.output.render import fail
 
 app = typer.Typer()
 
@@ -173,11 +173,6 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
         access=access,
         tls=tls or bool(tls_client),
     )
-    if storage == "directory":
-        print_note(
-            "--storage directory makes no backups, because it means the same as --storage none; to get backups, use"
-            " --storage folder"
-        )
     if grants is not None:
         check_grants_file(grants)
     if options.tls:

@@ -604,22 +604,17 @@ def _format_advice_after_restore(restored: Fields) -> list[str]:
 
     The steps are in the same order as on the manual's page about disaster recovery.
     """
-    from garbagetruck.cluster.backup.recovery import report
-
-    missing = restored["may_be_missing"]
+    missing = reword_data_loss_warning(restored["may_be_missing"])
     serve, check_step, resume, join = restored["next"]
-    steps = [serve, check_step, join, resume]
-    if restored["doubt"] == report.IN_DOUBT:
-        missing = report.reword_data_loss_warning(missing)
-        command_only = resume.rpartition("  # ")[0]
-        steps = [
-            serve,
-            join,
-            f"{command_only}  # run this as soon as your programs can reach the cluster",
-            f"{check_step.partition('; ')[0]}  # this can wait a day: it shows how to settle what is in doubt",
-        ]
-        if NEEDS_CREDENTIALS in check_step:
-            steps[2] += f", {NEEDS_CREDENTIALS}"
+    command_only = resume.rpartition("  # ")[0]
+    steps = [
+        serve,
+        join,
+        f"{command_only}  # run this as soon as your programs can reach the cluster",
+        f"{check_step.partition('; ')[0]}  # this can wait a day: it shows how to settle what is in doubt",
+    ]
+    if NEEDS_CREDENTIALS in check_step:
+        steps[2] += f", {NEEDS_CREDENTIALS}"
     return [missing, restored["doubt"], *(f"{number}. {each}" for number, each in enumerate(steps, start=1))]
 
 

@@ -13,10 +13,9 @@ from garbagetruck.base.commands import decode_words, format_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
-from garbagetruck.base.quorum import compute_quorum
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
-from garbagetruck.base.waits import DO_NOT_RESUME, Wait, format_keep_all_pipeline
+from garbagetruck.base.waits import Wait, format_keep_all_pipeline
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
@@ -79,7 +78,7 @@ def status(
     ] = False,
 ) -> None:
     """Show the cluster's health, and any held-back cleanups. Exit code 0: healthy, 1: degraded, 3: unreachable."""
-    found = run_with_client(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
+    found = run_with_client(invocation, Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
         _complete_notice_commands(notice, invocation)
@@ -107,30 +106,10 @@ def status(
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
 
 
-async def _fetch_status_with_quorum(truck: Truck) -> ClusterStatus:
-    """Fetch the cluster's status. If the node is older than version 0.4, compute the `quorum` field in this process.
-
-    With such a node, the status's warnings are the only source for which nodes have no leader.
-    """
-    found = await truck.status()
-    if found.quorum:
-        return found
-    serving = {
-        each.id: each
-        for each in found.nodes
-        if each.role == ("leader" if each.id == found.leader_id else "follower")
-        and f"{each.id} knows no leader" not in found.warnings
-    }
-    roles = {each.id: each.role for each in await truck.members(stale=True)}
-    return replace(found, quorum=compute_quorum(roles, serving, found.leader_id))
-
-
 def _complete_notice_commands(notice: shapes.Fields, invocation: Invocation) -> None:
     """Add the current endpoints, credentials and namespace to the commands of a notice, in place."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
     notice["description"] = notice["description"] or ""
-    if DO_NOT_RESUME in notice["description"]:
-        notice["go_on"] = None  # a node of version 0.7 advises resuming every pause
     for key in ("look", "go_on"):
         if notice[key]:
             notice[key] = format_words(complete_words(there, decode_words(notice[key])))
@@ -141,23 +120,8 @@ def _complete_notice_commands(notice: shapes.Fields, invocation: Invocation) -> 
 
 
 def _list_blocked_cleanup_reasons(cleanup: shapes.Fields) -> list[str]:
-    """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts.
-
-    The reasons come from the `held_back` list in the status. Older nodes do not send that list, so other fields are
-    used as a fallback.
-    """
-    without_notices = {
-        Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
-        Wait.FLEET_BRAKE: cleanup["fleet_brake"]["engaged"],
-        Wait.BRAKE: cleanup["braked"],
-        Wait.BREAKER: cleanup["breakers"],
-        Wait.UNKNOWN_HANDLER: cleanup["unknown_handlers"],
-        Wait.DEAD_LETTER: cleanup["dead_letter"],
-    }
-    if cleanup["held_back"]:
-        kinds = [each["kind"] for each in cleanup["held_back"] if each["severity"] != "info"]
-    else:
-        kinds = [kind for kind, holds in without_notices.items() if holds]
+    """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts."""
+    kinds = [each["kind"] for each in cleanup["held_back"] if each["severity"] != "info"]
     return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
 
 
@@ -180,10 +144,7 @@ def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
 def _format_summary_lines(shown: shapes.Fields) -> Iterator[str]:
     """Yield the lines of `status` that show why cleanups are blocked, the totals, and statistics on kept resources."""
     cleanup = shown["cleanup"]
-    if cleanup["held_back"]:
-        yield from _format_notice_lines("held back", cleanup["held_back"])
-    else:
-        yield from _format_pauses_for_older_nodes(cleanup)
+    yield from _format_notice_lines("held back", cleanup["held_back"])
     yield from _format_notice_lines("finds nothing", cleanup["finds_nothing"])
     yield from _format_overdue_cleanups([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
     yield ", ".join(counted(shown[f"{noun}s"], noun) for noun in ("lease", "session", "resource"))
@@ -274,23 +235,6 @@ def _format_overdue_cleanups(rows: list[shapes.Fields]) -> Iterator[str]:
         yield f"overdue: in namespace {each['namespace']}, {what}"
     if len(rows) > NOTICES_SHOWN_MAX:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
-
-
-def _format_pauses_for_older_nodes(cleanup: shapes.Fields) -> Iterator[str]:
-    """Yield a line for each pause, brake and open circuit breaker.
-
-    This is the fallback for older nodes, whose status has no `held_back` list that describes them.
-    """
-    if cleanup["paused"]:
-        yield f"cleanups are paused in the whole cluster: {cleanup['pause_reason'] or 'no reason given'}"
-    if cleanup["paused_namespaces"]:
-        yield f"cleanups are paused in: {', '.join(cleanup['paused_namespaces'])}"
-    if cleanup["braked"]:
-        yield f"the brake is on in: {', '.join(cleanup['braked'])}"
-    if cleanup["fleet_brake"]["engaged"]:
-        yield f"the cluster-wide brake is on: {cleanup['fleet_brake']['reason']}"
-    for breaker in cleanup["breakers"]:
-        yield f"the breaker of handler {breaker['handler']} is open: {breaker['reason']}"
 
 
 def _format_access_summary(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:

@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import json
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import batched
@@ -33,7 +33,6 @@ from garbagetruck.cli.output.render import Fields, Progress, print_note
 from garbagetruck.client import Lease, LeaseRequest, LeaseState, LeaseSummary, Listing, Resource, ResourceState, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import (
-    FeatureNotBuilt,
     GarbageTruckError,
     InvalidArgument,
     PermissionDenied,
@@ -189,18 +188,15 @@ class Importer:
         """
         progress = Progress()
 
-        async def check_batch(batch: list[ImportLine]) -> None:
+        async def check_batch(batch: Sequence[ImportLine]) -> None:
             errors = await truck.check_acquires([_build_lease_request(each, self.holder) for each in batch])
             for line, error in zip(batch, errors, strict=True):
                 if error is not None and not isinstance(error, DENIED):
                     self.report.count_outcome(line, error)
             progress.print_note(f"checked up to line {batch[-1].line:,}")
 
-        try:
-            with suppress(*DENIED):
-                await self._process_in_batches(check_batch)
-        except FeatureNotBuilt:
-            print_note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
+        with suppress(*DENIED):
+            await self._process_in_batches(check_batch)
 
     async def send_lines(self, truck: Truck) -> None:
         """Send the valid lines to the cluster, and count their outcomes in the report."""
@@ -212,7 +208,7 @@ class Importer:
         leased = await _list_earlier_import_leases(truck, holder, self._prefix or "", report.lines)
         denials: list[GarbageTruckError] = []
 
-        async def send_batch(batch: list[ImportLine]) -> None:
+        async def send_batch(batch: Sequence[ImportLine]) -> None:
             self._unfinished.add(batch[0].line)
             try:
                 await import_batch(truck, batch, holder, report, leased)
@@ -229,7 +225,7 @@ class Importer:
         if denials:
             raise denials[0]
 
-    async def _process_in_batches(self, process: Callable[[list[ImportLine]], Awaitable[None]]) -> None:
+    async def _process_in_batches(self, process: Callable[[Sequence[ImportLine]], Awaitable[None]]) -> None:
         """Call `process` for each batch of valid lines from --from-line onwards. Batches run concurrently."""
         wanted = (each for each in self._read_lines() if isinstance(each, ImportLine) and each.line >= self.from_line)
 
@@ -290,7 +286,7 @@ async def _process_pages[T](listing: Listing[T], process: Callable[[T], None], p
     return False
 
 
-async def _look_up_earlier_import_leases(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
+async def _look_up_earlier_import_leases(truck: Truck, holder: str, batch: Sequence[ImportLine]) -> Trials:
     """Find the leases that earlier imports by `holder` took on a batch's resources, with one request per resource."""
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
     trials: Trials = {}
@@ -348,7 +344,7 @@ def _build_lease_request(line: ImportLine, holder: str) -> LeaseRequest:
 
 
 async def import_batch(
-    truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
+    truck: Truck, batch: Sequence[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
 ) -> None:
     """Import a batch of lines: acquire their leases, place their holds, and count the outcomes in `report`.
 

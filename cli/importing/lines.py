@@ -17,9 +17,10 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_limits, convert_recursion_error
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
+from garbagetruck.cli.listings.formats import Format, read_rows
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
-from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.listings.template import NAME_WORDS, Pattern, Template
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
 from garbagetruck.cli.output.render import Fields, print_note
 from garbagetruck.client import Cleanup, ResourceState

@@ -7,9 +7,3 @@ error names the flag that resolves the ambiguity.
 
 This package only parses listings. It does not call the cluster, and does not deal with how the names are used.
 """
-
-from garbagetruck.cli.listings.formats import Format, read_rows
-from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.listings.template import Pattern, Template
-
-__all__ = ["Format", "Pattern", "Row", "Template", "read_rows"]

@@ -7,7 +7,6 @@ import dataclasses
 import re
 from collections.abc import Mapping
 
-from garbagetruck.base import wording
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.namespace_settings import SETTINGS
@@ -154,8 +153,6 @@ def describe_invalid_field(violation: errors.FieldViolation, metadata: Mapping[s
     if field.endswith(("_ms", "_ms_min", "_ms_max")):
         for number in filter(str.isdecimal, (metadata.get(key, "") for key in ("value", "minimum", "maximum"))):
             description = re.sub(rf"(?<= ){number}\b", format_duration(int(number)), description)
-        if "value" not in metadata:
-            description = wording.reword_range_as_durations(description)
     flag = f"{FLAG_OF_FIELD.get(field, field)}{bracket}{key}"
     return f"{flag}: {description}" if flag else description
 

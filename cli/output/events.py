@@ -15,7 +15,7 @@ def format_event_time(event: Event) -> str:
 def format_local_or_cluster_time(at: str | None, clock_ms: int | None) -> str:
     """Format the ISO timestamp `at` as local time, or else the cluster time `clock_ms`. Return "" if both are unknown.
 
-    `at` is None for records from version 0.1, which did not store wall-clock times.
+    `at` is None for a record that was stored without a wall-clock time.
     """
     return format_local_time(at) or (f"cluster time {format_remaining(clock_ms)}" if clock_ms else "")
 

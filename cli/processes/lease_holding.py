@@ -98,7 +98,7 @@ class Holding:
         """
         old = self.lease
         request = recovery.build_replacement_request(old, self.asked, end, recovery.is_after_restore(end, old))
-        if not (self.resume and old.generation and request):
+        if not (self.resume and request):
             self._mark_permanently_lost_and_raise(end.message, end)
         if await recovery.was_cleaned(self.truck.resources, old, request, None):
             self._mark_permanently_lost_and_raise(recovery.CLEANED_BEFORE, end)

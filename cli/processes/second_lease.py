@@ -169,16 +169,11 @@ class SecondLease:
     async def _acquire_in_session(self) -> str:
         truck = self.first.truck
         first = self.first.lease
-        if not first.generation:
-            return stream.TOO_OLD
         if self._session is not None and self._session.lost.is_set():
             await self._close_session()
         if self._session is None:
             self._session = await truck.session(holder=first.holder, ttl=first.ttl, resume=True)
         problem = await self._session.wait_for_stream(self.first.timeout_s)
-        if problem == stream.TOO_OLD:
-            await self._close_session()
-            return problem
         second = await truck.acquire(
             first.resource, session_id=self._session.id, labels=first.labels, existing=True, generation=first.generation
         )

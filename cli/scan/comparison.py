@@ -25,9 +25,8 @@ from garbagetruck.base.object_stores import find_url_of_target
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
-from garbagetruck.cli.listings import Pattern, Row, Template
-from garbagetruck.cli.listings.rows import BUCKET_WORDS
-from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.listings.rows import BUCKET_WORDS, Row
+from garbagetruck.cli.listings.template import NAME_WORDS, Pattern, Template
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
 from garbagetruck.cli.scan.linked import LinkedThings

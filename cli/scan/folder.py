@@ -13,7 +13,7 @@ from typing import override
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.hosts import host_id
-from garbagetruck.cli.listings import Row
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.scan.inventory import RESERVED_PREFIX
 from garbagetruck.cli.scan.links import describe_unreadable
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store

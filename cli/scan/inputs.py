@@ -16,8 +16,8 @@ from itertools import chain, cycle, islice
 from typing import IO, NamedTuple
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings import Format, Row
-from garbagetruck.cli.listings.formats import open_rows
+from garbagetruck.cli.listings.formats import Format, open_rows
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.spool import INPUT_BYTES_MAX
 from garbagetruck.cli.listings.text import PIECE_BYTES, Text
 from garbagetruck.cli.scan.inventory import ReferenceList

@@ -6,7 +6,7 @@ from typing import override
 from urllib.parse import quote, unquote
 
 from garbagetruck.base.object_stores import is_object_target
-from garbagetruck.cli.listings import Row
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.scan.bucket import Bucket
 from garbagetruck.cli.scan.inventory import parent_folders
 from garbagetruck.cli.scan.stores import UNCHANGED, Store

@@ -5,7 +5,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, override
 
-from garbagetruck.cli.listings import Row
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.scan.inventory import is_internal_file
 
 LINK = "a symbolic link"

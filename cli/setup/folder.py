@@ -24,7 +24,7 @@ from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.setup import choices, machine, operator_folder
+from garbagetruck.cli.setup import choices, machine
 from garbagetruck.cli.setup.choices import TRASHLESS_NAME, node_id_for_host
 from garbagetruck.cli.setup.operator_folder import AUTHORITIES, DATABASE_PASSWORD, GRANTS, OperatorFolder
 from garbagetruck.cluster.config.loading import load_settings
@@ -34,11 +34,6 @@ from garbagetruck.cluster.handlers.file.handler import list_configured_root_path
 REPEAT_ROOT = "repeat --root for each folder"
 CLUSTER = "cluster.toml"
 FOUNDER = "founder"
-# These aliases remain because earlier releases exported the names from this module.
-RECORD = operator_folder.RECORD
-FILE_BYTES_MAX = operator_folder.FILE_BYTES_MAX
-CERTIFICATE_DAYS = operator_folder.CERTIFICATE_DAYS
-SetupError = operator_folder.SetupError
 
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
 _ENVIRONMENTS = {"app": "", "worker": "", TRASHLESS_NAME: TRASHLESS_NAME}
@@ -184,7 +179,7 @@ class Folder(OperatorFolder):
             yield from ((f"{host}/{name}", content) for name, content in self._generate_machine_files(host).items())
 
     def _generate_admin_grant_warnings(self) -> Iterator[str]:
-        """Yield a warning if the admin's grant lacks `holders` or `cleanups`, which version 0.5 did not write.
+        """Yield a warning if the admin's grant lacks `holders` or `cleanups`.
 
         Any value for these keys is accepted as the operator's choice.
         """

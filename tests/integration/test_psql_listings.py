@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings import read_rows
+from garbagetruck.cli.listings.formats import read_rows
 from tests.programs import program
 from tests.support.applications import postgres_url
 

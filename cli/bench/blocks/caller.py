@@ -1,7 +1,7 @@
 """One calling process of the scenarios `block` and `upload`.
 
 The Python of another checkout runs this file's text. It may therefore import only the standard library, and use only
-what GarbageTruck 0.7 offers its users.
+what GarbageTruck 0.8 offers its users.
 
 The process prints `ready` and a version. Each line of its standard input is then a schedule, as JSON. For each
 operation it prints `[due_ns, began_ns, ended_ns, path]`, and after the schedule `null`. Times are values of

@@ -79,20 +79,13 @@ def change_errors(monkeypatch, change):
     monkeypatch.setattr(CallError, "status", changed)
 
 
-def drop_fields(error):
-    new = {"advice", "minimum", "maximum"} | ({"value"} if error.answer.reason == "INVALID_ARGUMENT" else set())
-    error.metadata = tuple((key, value) for key, value in error.metadata if key not in new)
-
-
 @pytest.mark.usefixtures("_obstacles")
 async def test_full_command_follows_the_refusal(said):
     for line, text in REFUSALS.items():
         assert (await said(line, exit_of(text))).endswith(f"Error: {text}")
 
 
-@pytest.mark.parametrize("change", [lambda _: None, drop_fields], ids=["current", "older"])
-async def test_bounds_print_alike_with_and_without_fields(said, monkeypatch, change):
-    change_errors(monkeypatch, change)
+async def test_bounds_print_as_durations(said):
     for line, text in BOUNDS.items():
         assert await said(line, 1) == f"Error: {text} [INVALID_ARGUMENT]"
 

@@ -105,16 +105,20 @@ def checkout(folder, script):
     return python
 
 
-def test_old_version_refuses_unsupported_scenarios(tmp_path):
-    python = checkout(tmp_path, "echo 0.2.0")
+def test_another_version_is_named_by_its_checkout_or_its_python(tmp_path):
+    python = checkout(tmp_path, "echo 0.8.0")
 
     assert (
         select_scenarios(["cleanup"], str(tmp_path), None)
         == select_scenarios(["cleanup"], str(python), None)
         == ["cleanup"]
     )
-    with pytest.raises(UsageError, match=r"has version 0\.2, which cannot run cleanup-worker, keeps$"):
-        select_scenarios(["cleanup", "cleanup-worker", "keeps"], str(tmp_path), None)
+
+
+def test_a_target_that_is_too_old_is_refused(tmp_path):
+    checkout(tmp_path, "echo 0.7.0")
+    with pytest.raises(UsageError, match=r"has version 0\.7; compare with 0\.8 or later"):
+        select_scenarios(["cleanup"], str(tmp_path), None)
 
 
 def test_a_target_without_an_installation_is_refused(tmp_path):

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from garbagetruck.chaos.mutants import run as running
 from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.run import Judged
-from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
+from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
 from garbagetruck.cli.commands import chaos
 from garbagetruck.cli.exits import Exit
@@ -96,9 +96,3 @@ def test_json_has_the_control_and_each_mutant(bench: type[FakeBench]) -> None:
     assert shown["control"] == "passed"
     assert shown["mutants"][0]["mutant"] == FIRST
     assert shown["mutants"][0]["verdict"] == "caught"
-
-
-def test_former_names_choose_renamed_mutants(bench):
-    bench.fates = [TrialOutcome.CAUGHT] * len(FORMER_NAMES)
-    code, output = run(*FORMER_NAMES, "-o", "json")
-    assert (code, [each["mutant"] for each in json.loads(output)["mutants"]]) == (Exit.DONE, [*FORMER_NAMES.values()])

@@ -6,7 +6,6 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.machine.records.operations import RenewSessions
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 from tests.support.silence import silent_session
-from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
 
 CLOSE = "session close --if-silent --yes"
@@ -47,13 +46,6 @@ async def test_unknown_session_does_not_stop_the_others(api):
     session = await silent_session(api)
     api.streams.answers["n2"] = Sighting.ENDED
     assert f"closed {session}" in await output_of(api, f"{CLOSE} unknown {session}", 4)
-
-
-async def test_older_level_refuses_the_flag():
-    async with stand(level=11) as api:
-        session = await silent_session(api)
-        with api.untouched():
-            assert "needs feature level 12" in await output_of(api, f"{CLOSE} {session}", None)
 
 
 async def test_flag_does_not_go_with_own(api):

@@ -3,11 +3,9 @@
 import json
 
 import pytest
-from msgspec.structs import replace
 
 from garbagetruck.base.hosts import make_label_from_hostname, make_label_from_node_name
 from garbagetruck.cluster.access.grants import new_token, token_proof
-from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult, Resource
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
@@ -102,15 +100,12 @@ async def test_i15_what_is_renewed_held_or_also_elsewhere_stays(api):
     assert not any(is_tracked(api, name) for name in refusals)
 
 
-async def test_i15_promised_lease_of_an_older_node_stays(api, monkeypatch):
-    """Such a node sends no kind, and shows the promise only in the expected end."""
-    message = translate.lease_message
-    monkeypatch.setattr(translate, "lease_message", lambda view, *more: message(replace(view, kind=""), *more))
+async def test_i15_renewed_lease_that_does_not_fit_into_the_response_stays(api, monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.api.resource._lease_messages", lambda *_: [])
     lease(api, "promised", renewed=True)
-    lease(api, "timer")
-    assert (await fields(api, "resource get promised"))["leases"][0]["kind"] == "timer"
+    assert (await fields(api, "resource get promised"))["leases"] == []
     assert "may still renew" in await output_of(api, f"{DISCARD} --yes", exits=1)
-    assert (is_tracked(api, "promised"), is_tracked(api, "timer")) == (True, False)
+    assert is_tracked(api, "promised")
 
 
 async def test_named_namespace_narrows_it(api):

@@ -11,13 +11,10 @@ import garbagetruck
 from garbagetruck.cli.arguments.flags import parse_time_flag
 from garbagetruck.cli.commands import history
 from garbagetruck.client import HistoryCause, HistoryOutcome
-from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.records import Cause
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import Gap
-from garbagetruck.v1 import history_pb2
 from tests.support.history import NOON_MS, Recorded, row
-from tests.unit.api.stand import stand
 from tests.unit.cli.running import as_printed, fields, names, output_of
 
 YEAR_MS = 365 * 86_400_000
@@ -104,17 +101,6 @@ async def test_search_by_the_causes_of_references(api, recorded):
     await recorded.add(row("a", outcome="kept", cause="referenced"), row("b", cause="dropped"))
     for flags, expected in {"referenced": "a", "dropped": "b", "unknown": ""}.items():
         assert await names(api, f"cleanup history --cause {flags}") == list(expected), flags
-
-
-async def test_node_that_ignores_the_cause_gives_no_answer(monkeypatch):
-    async def as_released(_call, _request):
-        return history_pb2.ListHistoryResponse(rows=[history_pb2.HistoryRow(resource="a", at_wall_ms=1)])
-
-    name = "CleanupService.ListHistory"
-    monkeypatch.setitem(server.METHODS, name, (as_released, *server.METHODS[name][1:]))
-    async with stand() as api:
-        assert await names(api, "cleanup history") == ["a"]
-        assert "upgrade it to version 0.4" in await output_of(api, "cleanup history --cause erased", exits=1)
 
 
 async def test_operator_and_reason_stay_in_their_line(api, recorded):
@@ -214,12 +200,6 @@ async def test_bad_filter_is_error_not_empty_list(api, flags, exits, said):
 
 async def test_missing_storage_error_has_setup_hint(api):
     assert "up --storage folder" in await output_of(api, "cleanup history", exits=5)
-
-
-async def test_older_node_is_named_as_the_cause(monkeypatch):
-    monkeypatch.delitem(server.METHODS, "CleanupService.ListHistory")
-    async with stand() as api:
-        assert "upgrade it to version 0.3" in await output_of(api, "cleanup history", exits=1)
 
 
 async def test_client_reads_every_match(api, recorded):

@@ -160,13 +160,13 @@ def test_secrets_folder_passes_no_authority_and_replaces_nothing(folder, source,
 def test_changed_sources_reach_every_machine(folder):
     init(*FIRST, "--node", "n2")
     append(
-        folder / "cluster.toml", '[node]\nfeature_level = 9\n[handlers.more]\nkind = "file"\nroots = ["/home/a b%"]\n'
+        folder / "cluster.toml", '[node]\nfeature_level = 13\n[handlers.more]\nkind = "file"\nroots = ["/home/a b%"]\n'
     )
     append(folder / "grants.toml", "# changed\n")
     assert CliRunner().invoke(app, ["tls", "renew", "--dir", "truck/tls"]).exit_code == 0
     assert init().stderr == ""
     for host in ("n1", "n2"):
-        assert settings_of(folder / host).node.feature_level == 9
+        assert settings_of(folder / host).node.feature_level == 13
         assert (folder / host / "grants.toml").read_text().endswith("# changed\n")
         assert (folder / host / "api.pem").read_bytes() == (folder / f"tls/api-{host}.pem").read_bytes()
         unit = (folder / host / "garbagetruck.service").read_text()

@@ -16,7 +16,10 @@ from typer.testing import CliRunner
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.app import app
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.listings import Format, Row, Template, read_rows, text
+from garbagetruck.cli.listings import text
+from garbagetruck.cli.listings.formats import Format, read_rows
+from garbagetruck.cli.listings.rows import Row
+from garbagetruck.cli.listings.template import Template
 from garbagetruck.client import Cleanup, connect
 from tests.unit.cli.running import fields
 

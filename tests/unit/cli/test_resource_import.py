@@ -22,7 +22,6 @@ from garbagetruck.cli.listings import text as pieces
 from garbagetruck.cli.listings.spool import spool_input
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
-from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.records import Resource, ResourceState
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
@@ -479,11 +478,3 @@ async def test_lines_with_one_cause_get_one_message(api, tmp_path):
 def test_only_the_first_causes_are_shown():
     ran = CliRunner().invoke(app, ["resource", "import", "-"], json.dumps([line("a", ttl=at) for at in range(50)]))
     assert ran.stderr.splitlines()[commands.CAUSES_SHOWN_MAX :][0] == "and 40 more"
-
-
-async def test_older_node_imports_without_the_check(tmp_path, monkeypatch):
-    monkeypatch.delitem(server.METHODS, "LeaseService.CheckAcquires")
-    (tmp_path / "lines").write_text(json.dumps(line("a")))
-    async with stand() as api:
-        assert "older than 0.3" in await output_of(api, f"resource import {tmp_path}/lines")
-        assert api.gateway.machine.summary().leases == 1

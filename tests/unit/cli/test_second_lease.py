@@ -20,7 +20,6 @@ from garbagetruck.cluster.machine.snapshots import capturing, loading
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver
 from tests.support.waiting import eventually
-from tests.unit.api.stand import stand
 
 FILE = Cleanup("file", path="a")
 TTL_S, HOUR_MS = 600, 3_600_000
@@ -182,15 +181,6 @@ async def test_node_without_room_for_a_stream_costs_one_warning(job, capsys):
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(WARNING)
     assert "api.streams_max" in line
-
-
-@pytest.mark.parametrize("level", [6, 10])
-async def test_i14_old_cluster_warns_and_keeps(tmp_path, capsys, level):
-    async with stand(level=level) as api, job_at(api, tmp_path) as job, job.running(keep=True):
-        assert not job.state.sessions.rows
-    (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith(WARNING)
-    assert not len(job.state.resources)
 
 
 async def test_i18_outage_before_the_second_lease_prevents_the_start(job, monkeypatch):

@@ -1,19 +1,13 @@
-"""How `send` judges each problem of a node. tests/deploy/test_send.py runs it on real machines.
-
-Today's script reads typed reasons. That of 0.6, which may still lie in an operator's folder, searches the output of
-`status` for ten phrases. It runs here too, against the product's own sentences, so that none of them is reworded.
-"""
+"""How `send` judges each problem of a node. tests/deploy/test_send.py runs it on real machines."""
 
 import os
 import subprocess
-import tarfile
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.api import cluster
 from garbagetruck.cluster.cleanup import reloading
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.errors import NoLeader
@@ -25,6 +19,7 @@ from garbagetruck.cluster.machine.records.operations import NoteReusedRoot
 from tests.architecture.checkout import ROOT
 from tests.unit.cli.running import as_printed
 
+SEND = ROOT / "deploy/systemd/send"
 STAND_INS = {
     "ssh": "cat > /dev/null",
     "seq": "echo 1 2",
@@ -39,14 +34,7 @@ FAILS = "fails after waiting"
 FAILS_AT_ONCE = "fails at once"
 
 
-def script_of(version):
-    if version == "today":
-        return (ROOT / "deploy/systemd/send").read_bytes()
-    with tarfile.open(ROOT / f"tests/released/{version}/init.tgz") as record:
-        return record.extractfile("production/send").read()
-
-
-def run_send(folder, version):
+def run_send(folder):
     """Send to n1 and n3, and return how that ended, and what it said."""
     for name, command in STAND_INS.items():
         (folder / name).write_text(f"#!/bin/sh\n{command}\n")
@@ -57,7 +45,7 @@ def run_send(folder, version):
     (folder / "machines").write_text("machine-n1\nmachine-n3\n")
     (folder / "operator.env").touch()
     (folder / "sleeps").write_text("")
-    (folder / "send").write_bytes(script_of(version))
+    (folder / "send").write_bytes(SEND.read_bytes())
     variables = {"PATH": f"{folder}:{os.defpath}"}
     ran = subprocess.run(
         ["sh", "send"], cwd=folder, env=variables, input="", capture_output=True, text=True, check=False
@@ -199,44 +187,27 @@ def root(tmp_path):
         (bad_certificate, FAILS),
     ],
 )
-async def test_released_script_and_todays_agree(api, root, tmp_path, problem, expected):
+async def test_verdict_follows_from_the_typed_reason(api, root, tmp_path, problem, expected):
     await problem(api, root)
     await save_status(api, tmp_path)
-    assert run_send(tmp_path, "5cb3d20d")[0] == expected, "a phrase that the released `send` needs was reworded"
     (tmp_path / "warnings").write_text("other words")
-    assert run_send(tmp_path, "today")[0] == expected
+    assert run_send(tmp_path)[0] == expected
 
 
 @pytest.mark.parametrize(
     ("problem", "expected"), [(unreadable_configuration, FAILS), (silent_node, CANNOT_TELL), (reused_root, SUCCEEDS)]
 )
-async def test_problem_without_a_known_phrase_is_told(api, root, tmp_path, problem, expected):
+async def test_warning_is_shown_with_the_verdict(api, root, tmp_path, problem, expected):
     await problem(api, root)
     await save_status(api, tmp_path)
-    verdict, said = run_send(tmp_path, "today")
+    verdict, said = run_send(tmp_path)
     assert verdict == expected
     assert (tmp_path / "warnings").read_text().splitlines()[0] in said
 
 
-@pytest.mark.parametrize(
-    ("problem", "expected"),
-    [(nothing, SUCCEEDS), (unwritable_root, CANNOT_TELL), (bad_grants, FAILS), (removed_handler, CANNOT_TELL)],
-)
-async def test_warning_of_an_older_node_is_no_silent_success(api, root, tmp_path, monkeypatch, problem, expected):
-    def without_details(*arguments, build=cluster.cluster_status):
-        status = build(*arguments)
-        status.ClearField("warning_details")
-        return status
-
-    monkeypatch.setattr(cluster, "cluster_status", without_details)
-    await problem(api, root)
-    await save_status(api, tmp_path)
-    assert run_send(tmp_path, "today")[0] == expected
-
-
 def test_cluster_that_does_not_answer_is_no_silent_success(tmp_path):
     (tmp_path / "status.json").touch()
-    assert run_send(tmp_path, "today")[0] == CANNOT_TELL
+    assert run_send(tmp_path)[0] == CANNOT_TELL
 
 
 @pytest.mark.parametrize(("members", "added"), [("n1", ["n2", "n3"]), ("n2", [])])
@@ -255,7 +226,7 @@ def test_machines_join_in_turn_until_one_fails(tmp_path, members, added):
         (tmp_path / node / "node.toml").write_text("incarnation = 2\n")
     (tmp_path / "machines").write_text("n2\nn3\n")
     (tmp_path / "operator.env").touch()
-    (tmp_path / "send").write_bytes(script_of("today"))
+    (tmp_path / "send").write_bytes(SEND.read_bytes())
     words, variables = ["sh", "send", "--join", "n2", "n3"], {"PATH": f"{tmp_path}:{os.defpath}"}
     ran = subprocess.run(words, cwd=tmp_path, env=variables, input="", capture_output=True, text=True, check=False)
     assert (ran.stdout.split(), ran.returncode == 0) == (added, bool(added))

@@ -19,7 +19,6 @@ from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cluster.backup.recovery import report, restore
 from garbagetruck.cluster.backup.recovery.restore import Beginning
 from garbagetruck.cluster.config.values import parse_address
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces
 from garbagetruck.storage.directory import DirectoryStorage
@@ -41,9 +40,9 @@ ALONE = ("--yes", "-o", "json", "--config")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+def folder(tmp_path: Path) -> Path:
     """A node's folder with one snapshot of two leases and an orphan, and no journal yet."""
-    log = MachineDriver().begin(level=getattr(request, "param", LEVEL_NEWEST))
+    log = MachineDriver().begin()
     log.lease("a", ttl_ms=60_000)
     log.lease("b", ttl_ms=1_000)
     log.release(log.lease("orphan", cleanup=file("o")).id)
@@ -275,14 +274,6 @@ def test_restore_reports_result_and_next_steps(folder: Path, config: Path, tmp_p
     assert {"--endpoints", "--yes"} <= set(resume)
     (snapshot,) = json.loads(run("verify", "--data-dir", tmp_path / "new", "-o", "json").stdout)["snapshots"]
     assert (snapshot["index"], snapshot["incarnation"], snapshot["leases"]) == (42, 2, 2)
-
-
-@pytest.mark.parametrize("folder", [9], indirect=True)
-@pytest.mark.parametrize("level", [9, 10])
-def test_i14_restore_warns_of_a_level_that_repeats_no_keeps(folder: Path, config: Path, level: int) -> None:
-    config.write_text(config.read_text().replace("[node]", f"[node]\nfeature_level = {level}"))
-    reported = json.loads(run("restore", "--from", folder, *ALONE, config).stdout)
-    assert ("cannot resend the keeps" in reported["may_be_missing"]) == (level == 9)
 
 
 def test_i2_restore_warns_of_missing_journal(folder: Path, config: Path) -> None:

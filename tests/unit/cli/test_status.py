@@ -9,7 +9,6 @@ from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS, MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.api import cluster
 from garbagetruck.cluster.machine.records import CleanupSpec, MemberRole, Removed
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.status import NodeRole
@@ -38,25 +37,12 @@ def members(api, monkeypatch, *roles):
 # -- The quorum --------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["current", "without a quorum"])
-def _any_version(request, monkeypatch):
-    def without_quorum(*arguments, build=cluster.cluster_status):
-        status = build(*arguments)
-        status.ClearField("quorum")
-        return status
-
-    if request.param != "current":
-        monkeypatch.setattr(cluster, "cluster_status", without_quorum)
-
-
-@pytest.mark.usefixtures("_any_version")
 async def test_safe_to_stop_ignores_the_storage(api):
     report(api, "n1", archive_waits="PostgreSQL does not answer")
     await output_of(api, "status", 1)
     assert "3 of 3 ready, 1 failure tolerated; safe to stop one" in await output_of(api, "status --safe-to-stop")
 
 
-@pytest.mark.usefixtures("_any_version")
 @pytest.mark.parametrize(
     ("node", "changes"),
     [
@@ -88,7 +74,6 @@ async def test_unsafe_while_a_node_stops_or_is_cut_off(api, node, changes, becau
     assert because in await output_of(api, "status --safe-to-stop", 1)
 
 
-@pytest.mark.usefixtures("_any_version")
 @pytest.mark.parametrize(
     ("roles", "down", "told", "exits"),
     [

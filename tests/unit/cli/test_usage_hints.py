@@ -38,6 +38,8 @@ def run(line, **variables):
         ("cleanup now a --yes", 2, "--reason"),
         ("docs", 0, "retention"),
         ("docs docs/reference/cli.md#watching", 0, "# The command line"),
+        ("docs handlers/file.md", 0, "# "),
+        ("docs CHANGELOG.md", 0, "# "),
         ("docs guides", 0, "guides/uploads.md"),
         ("docs decisions/README", 0, "# "),
         ("docs deploy", 0, "deploy/"),
@@ -58,21 +60,6 @@ def test_every_referenced_docs_page_opens():
     source = "".join(each.read_text() for each in (ROOT / "cli").rglob("*.py"))
     pages = set(re.findall(r"(?:`garbagetruck docs |docs/)([a-z/-]+)(?:`|\.md)", source))
     assert {run(f"docs {page}").exit_code for page in pages} == {0}
-
-
-RELEASED_PAGES = (
-    "brakes chaos cli client comparison configuration consensus console demo deploy/compose deploy/helm deploy/image"
-    " deploy/scratch-disk deploy/sidecar deploy/systemd disaster-recovery errors frameworks guarantees handlers"
-    " handlers/file handlers/grpc handlers/http handlers/kubernetes handlers/plug-ins handlers/s3 handlers/sql history"
-    " install internals listings measurements membership metrics monitoring node patterns production retention scan"
-    " security storage stuck-cleanups testing undo upgrading words workers"
-)
-
-
-@pytest.mark.parametrize("spelling", ["{}", "{}.md", "docs/{}.md"])
-def test_every_released_page_name_opens(spelling):
-    for page in RELEASED_PAGES.split():
-        assert run(f"docs {spelling.format(page)}").stdout.startswith("# "), page
 
 
 def test_env_vars_appear_in_errors_not_help():
