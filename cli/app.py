@@ -26,7 +26,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
-from garbagetruck.cli.arguments.variables import tidy_variable_of
+from garbagetruck.cli.arguments.variables import check_variable_of
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.root_help import ROOT_HELP
@@ -148,10 +148,9 @@ def _build_command(declared: CommandInfo) -> Any:
     if command.callback:
         command.callback = _convert_to_typer_errors()(command.callback)
     command.short_help = first_sentence(command.help or "")  # typer would truncate the summary to one line
-    annotations = getattr(declared.callback, "__annotations__", {})
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
-            tidy_variable_of(parameter, annotations[parameter.name])
+            check_variable_of(parameter)
             parameter.show_envvar = False  # the top-level help explains how the variables are named
             if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
                 # Show the flag's last word as the placeholder for its value, instead of typer's `<str>`.
@@ -263,7 +262,7 @@ class Root(TyperGroup):
         try:
             with _sanitize_usage_errors():
                 return super().invoke(ctx)
-        except Exception as error:  # the class of usage errors differs between versions of typer
+        except Exception as error:  # typer does not export the class of usage errors
             if hasattr(error, "show") and (hint := self._usage_error_hint(error, path, rest)):
                 error.show()
                 print_note(*hint.splitlines())

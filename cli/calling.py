@@ -19,7 +19,6 @@ from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.targets import is_from_current_folder, is_location
-from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import format_inline_command
@@ -244,7 +243,7 @@ def _token_source(invocation: Invocation) -> Path | str:
 
     Raise `ValueError` if the token is unusable, unless the call must be sent anyway (see `allow_unusable_token`).
     """
-    token = Path(invocation.token_file) if invocation.token_file else read_variable(TOKEN_VARIABLE)
+    token = Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, "")
     try:
         problem = Credentials(token=token, tls=False).token_problem
     except ValueError as error:

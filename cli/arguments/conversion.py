@@ -13,10 +13,9 @@ from typing import Any
 def bypass_pydantic(parameter: Any) -> None:
     """Make a typer parameter convert simple values without importing pydantic.
 
-    This relies on undocumented hooks of typer. If the installed version lacks them, the parameter is left unchanged.
+    This relies on undocumented hooks of typer, which is why typer has a ceiling.
     """
-    has_hooks = hasattr(parameter, "get_runtime_param") and hasattr(parameter, "type_descriptor")
-    if has_hooks and "get_runtime_param" not in vars(parameter):
+    if "get_runtime_param" not in vars(parameter):
         conversion = _Conversion(parameter.type_descriptor, parameter.get_runtime_param)
         parameter.get_runtime_param = lambda: conversion
 

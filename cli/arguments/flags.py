@@ -11,6 +11,7 @@ import dataclasses
 import datetime as dt
 import functools
 import inspect
+import os
 import sys
 from collections.abc import Callable, Sequence
 from enum import StrEnum
@@ -21,7 +22,6 @@ import typer
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.moments import Moment, MomentError, parse_moment
 from garbagetruck.base.printing import printable
-from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.exits import Exit
 
@@ -258,7 +258,7 @@ class Invocation:
     @property
     def has_credentials(self) -> bool:
         """True if the user has supplied a token or a client certificate."""
-        return bool(self.token_file or self.tls_certificate or read_variable(TOKEN_VARIABLE))
+        return bool(self.token_file or self.tls_certificate or os.environ.get(TOKEN_VARIABLE))
 
     @property
     def labels(self) -> dict[str, str]:

@@ -16,7 +16,6 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
 from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
-from garbagetruck.base.variables import without_line_end
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -46,6 +45,9 @@ from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound, SessionEnded
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
 from garbagetruck.client.world import build_program_labels
+lazy from garbagetruck.cli.processes import guardian
+lazy from garbagetruck.cli.processes.lease_exec import LeasedCommand
+lazy from garbagetruck.cli.processes.ticket_exec import TicketCommand, is_ticket
 
 app = typer.Typer(name="lease", description="Acquire, renew, release and show leases.", no_args_is_help=True)
 
@@ -75,7 +77,7 @@ def _read_cleanup_env_var_as_one_value(context: typer.Context, value: list[str] 
     """
     source = context.get_parameter_source("cleanup")
     if source is not None and source.name == "ENVIRONMENT":
-        return [without_line_end(os.environ[f"{context.auto_envvar_prefix}_CLEANUP"])]
+        return [os.environ[f"{context.auto_envvar_prefix}_CLEANUP"]]
     return value
 
 
@@ -509,9 +511,6 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
     lost, or the keep failed.
     """
-    from garbagetruck.cli.processes.lease_exec import LeasedCommand
-    from garbagetruck.cli.processes.ticket_exec import is_ticket
-
     if not invocation.cleanup and is_ticket(resource):
         options = {
             "kill_after_s": kill_after / 1_000,
@@ -543,8 +542,6 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
 
     `options` are passed to `TicketCommand`. A ticket always implies --existing and --resume.
     """
-    from garbagetruck.cli.processes.ticket_exec import TicketCommand
-
     if invocation.request_id:
         problem = "has no effect with a ticket, because every run takes a lease of its own; leave it out"
         raise typer.BadParameter(problem, param_hint="--request-id")
@@ -566,8 +563,6 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
 # The guardian is the process that supervises the command of `lease exec`. A standalone executable has no `python` with
 # which to start it, so the executable offers it as a hidden subcommand.
 if getattr(sys, "frozen", False):
-    from garbagetruck.cli.processes import guardian
-
     app.command("guardian", hidden=True)(guardian.main)
 
 

@@ -5,10 +5,12 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.object_stores import is_object_url
-from garbagetruck.base.variables import read_variable
+from garbagetruck.base.variables import VariableError, read_variable
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation, command, duration_option, read_labels
 from garbagetruck.cli.commands.lease import Grace, Labels
+lazy from garbagetruck.cli.processes.run import run_in_folder
+lazy from garbagetruck.client.world import build_program_labels
 
 app = typer.Typer()
 
@@ -44,12 +46,12 @@ def run(  # typer reads flags from parameters
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
     lost.
     """
-    from garbagetruck.cli.processes.run import run_in_folder
-    from garbagetruck.client.world import build_program_labels
-
     parent = dir
     if parent is None:
-        parent = read_variable("GARBAGETRUCK_DIR") or None
+        try:
+            parent = read_variable("GARBAGETRUCK_DIR") or None
+        except VariableError as error:
+            raise typer.BadParameter(str(error)) from error
     if parent and not is_object_url(parent) and lists.is_list_of_folders(parent):
         lists.warn_about_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000

@@ -8,14 +8,13 @@ from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.files import path_exists
-from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     CREDENTIALS,
@@ -44,11 +43,29 @@ from garbagetruck.cli.output.render import (
 )
 from garbagetruck.cli.output.shapes import Shape, format_utc, to_json
 from garbagetruck.client import Snapshot, Truck
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.backup.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
-    from garbagetruck.cluster.backup.recovery.sources import Point
-    from garbagetruck.cluster.config.settings import NodeSettings
+lazy from garbagetruck.cluster.backup.recovery import errors
+lazy from garbagetruck.cluster.backup.recovery.report import report, reword_data_loss_warning
+lazy from garbagetruck.cluster.backup.recovery.restore import (
+    RestoreRequest,
+    format_without_password,
+    is_storage_location,
+    restore_from,
+)
+lazy from garbagetruck.cluster.backup.recovery.snapshots import (
+    LocalSnapshot,
+    OutsideSnapshot,
+    StorageLocation,
+    find_snapshot_files,
+    list_stored_snapshots,
+    locate_storage,
+    read_header,
+    save_snapshot_file,
+    verify_stored_snapshots,
+)
+lazy from garbagetruck.cluster.backup.recovery.snapshots import migrate as bring_up_to_date
+lazy from garbagetruck.cluster.backup.recovery.snapshots import verify as verify_file
+lazy from garbagetruck.cluster.backup.recovery.sources import Point
+lazy from garbagetruck.cluster.config.settings import NodeSettings
 
 PROGRESS_S = 2.0
 """The interval between progress messages, in seconds."""
@@ -140,7 +157,6 @@ def save(
 
     It needs no storage. `snapshot verify FILE` checks the file, and `snapshot restore --from FILE` restores it.
     """
-    from garbagetruck.cluster.backup.recovery.snapshots import read_header, save_snapshot_file
 
     async def download_snapshot(truck: Truck) -> None:
         async with aclosing(truck.snapshots.save()) as chunks:
@@ -177,14 +193,10 @@ def list_(
     if place is None:
         found, more = fetch_rows(invocation, lambda truck, size: truck.snapshots.list(page_size=size), to_json)
     elif isinstance(place, Path):
-        from garbagetruck.cluster.backup.recovery.snapshots import read_header
-
         local = [_local_snapshot_to_row(each) for each in _read_local_snapshots(place, read_header)]
         print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
         return
     else:
-        from garbagetruck.cluster.backup.recovery.snapshots import list_stored_snapshots
-
         with _exit_on_error():
             found = [_stored_snapshot_to_row(each) for each in list_stored_snapshots(place)][: invocation.rows_max]
     print_list(invocation.output, "snapshots", found, STORAGE_COLUMNS, "snapshot_id", more)
@@ -227,9 +239,7 @@ def verify(
     place = _resolve_snapshot_source(source, data_dir, config, cluster)
     names = list(snapshot_ids or [])
     if paths := _paths_to_verify(names, place):
-        from garbagetruck.cluster.backup.recovery.snapshots import verify as read_all
-
-        found = [_local_snapshot_to_row(each) for path in paths for each in _read_local_snapshots(path, read_all)]
+        found = [_local_snapshot_to_row(each) for path in paths for each in _read_local_snapshots(path, verify_file)]
         print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
     else:
         assert not isinstance(place, Path)
@@ -270,8 +280,6 @@ def migrate(
 
     You need this only if storage.migrate is off, because the nodes' role may not change tables.
     """
-    from garbagetruck.cluster.backup.recovery.snapshots import migrate as bring_up_to_date
-
     section = None if config is None else load_settings_or_exit(config, []).settings.storage
     with _exit_on_error():
         location, schema = bring_up_to_date(source, section)
@@ -279,7 +287,7 @@ def migrate(
     print_result(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
 
 
-def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
+def _paths_to_verify(names: list[str], place: StorageLocation | Path | None) -> list[Path]:
     """Return the files or data folders that `snapshot verify` should read.
 
     The list is empty if the command is to verify snapshots in a storage instead.
@@ -299,8 +307,6 @@ def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -
     paths = [each for each in names if _is_path(each)]
     if not paths:
         return []
-    from garbagetruck.cluster.backup.recovery.restore import is_storage_location
-
     if any(map(is_storage_location, paths)):
         raise typer.BadParameter("an argument is a storage, not a snapshot file; specify a storage with --from")
     if paths != names:
@@ -336,24 +342,23 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
     return run_with_client(invocation, verify_all)
 
 
-def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[Fields]:
+def _verify_storage_directly(place: StorageLocation, ids: list[str]) -> list[Fields]:
     """Verify snapshots by reading the storage directly, without a cluster. Return a row for each."""
-    from garbagetruck.cluster.backup.recovery.snapshots import verify_stored_snapshots as read_all
 
-    def verification_result_to_row(step: "OutsideSnapshot") -> Fields:
+    def verification_result_to_row(step: OutsideSnapshot) -> Fields:
         return {**_stored_snapshot_to_row(step), **to_json(step, VERIFIED)}
 
-    def print_progress(step: "OutsideSnapshot") -> None:
+    def print_progress(step: OutsideSnapshot) -> None:
         progress.print_note(VERIFIED_SO_FAR.format_map(verification_result_to_row(step)))
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
-        return list(map(verification_result_to_row, read_all(place, ids, print_progress)))
+        return list(map(verification_result_to_row, verify_stored_snapshots(place, ids, print_progress)))
 
 
 def _resolve_snapshot_source(
     source: str, data_dir: Path | None, config: Path | None, cluster: str
-) -> "StorageLocation | Path | None":
+) -> StorageLocation | Path | None:
     """Return the storage, data folder or file that the flags name, or None if the command should query the cluster."""
     if source and data_dir is not None:
         raise typer.BadParameter("--from and --data-dir cannot be combined; give only one")
@@ -363,9 +368,6 @@ def _resolve_snapshot_source(
         )
     if not source:
         return data_dir
-    from garbagetruck.cluster.backup.recovery.restore import is_storage_location
-    from garbagetruck.cluster.backup.recovery.snapshots import locate_storage
-
     if not is_storage_location(source):
         return Path(source)
     settings = None if config is None else load_settings_or_exit(config, []).settings
@@ -375,10 +377,8 @@ def _resolve_snapshot_source(
         return locate_storage(source, section, cluster or configured_cluster)
 
 
-def _read_local_snapshots(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
+def _read_local_snapshots(place: Path, read: Callable[[Path], LocalSnapshot | None]) -> list[LocalSnapshot]:
     """Apply `read` to each snapshot file at this path, which is a file or a data folder, and return the results."""
-    from garbagetruck.cluster.backup.recovery.snapshots import find_snapshot_files
-
     with _exit_on_error():
         return [seen for path in find_snapshot_files(place) if (seen := read(path)) is not None]
 
@@ -386,8 +386,6 @@ def _read_local_snapshots(place: Path, read: "Callable[[Path], LocalSnapshot | N
 @contextmanager
 def _exit_on_error() -> Iterator[None]:
     """Print a message and exit with the matching code if accessing a disk or a storage fails."""
-    from garbagetruck.cluster.backup.recovery import errors
-
     try:
         yield
     except errors.NothingToRestore as error:
@@ -450,12 +448,12 @@ IN_STORAGE = Shape(computed={"incarnation": attrgetter("incarnation.number")}, l
 VERIFIED = Shape(left_out="stored cluster_id")
 
 
-def _local_snapshot_to_row(snapshot: "LocalSnapshot") -> Fields:
+def _local_snapshot_to_row(snapshot: LocalSnapshot) -> Fields:
     header = {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS}
     return header | to_json(snapshot, ON_DISK) | {"written_at": format_utc(int(snapshot.written_s * 1_000))}
 
 
-def _stored_snapshot_to_row(snapshot: "OutsideSnapshot") -> Fields:
+def _stored_snapshot_to_row(snapshot: OutsideSnapshot) -> Fields:
     """Convert a snapshot in the storage into an output row with the same keys as for the client's `Snapshot`."""
     stored = snapshot.stored
     more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
@@ -535,14 +533,6 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     resume them, and every lease has its full TTL again.
     """
     settings = load_settings_or_exit(config, []).settings
-    from garbagetruck.cluster.backup.recovery.report import report
-    from garbagetruck.cluster.backup.recovery.restore import (
-        RestoreRequest,
-        format_without_password,
-        is_storage_location,
-        restore_from,
-    )
-
     if not is_storage_location(source) and (at is not None or old_cluster_is_dead):
         raise typer.BadParameter(
             "--at and --old-cluster-is-dead are only for a storage, but --from is a data folder or file"
@@ -563,10 +553,8 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     _print_restore_report(invocation, fields | {"next": _build_post_restore_commands(fields, config, settings)})
 
 
-def _parse_restore_point(at: str | None) -> "Point":
+def _parse_restore_point(at: str | None) -> Point:
     """Parse the value of --at, which is a log index or a time. A time without a zone is in this machine's time zone."""
-    from garbagetruck.cluster.backup.recovery.sources import Point
-
     if at is None:
         return Point()
     if at.isdecimal():
@@ -618,18 +606,18 @@ def _format_advice_after_restore(restored: Fields) -> list[str]:
     return [missing, restored["doubt"], *(f"{number}. {each}" for number, each in enumerate(steps, start=1))]
 
 
-def _build_post_restore_commands(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
+def _build_post_restore_commands(restored: Fields, config: Path, settings: NodeSettings) -> list[str]:
     """Return the shell commands that the operator should run after a restore.
 
     They start the node, check its state, resume cleanups and add the other nodes.
     """
     data_dir = shell_quote(restored["data_dir"])
     wait_ms = restored["wait_ms"]
-    credentials: Fields = {name: read_variable(f"{ENV_PREFIX}_{name.upper()}") for name in CREDENTIALS}
+    credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     is_in_chart = path_exists(config.with_name(CHART_FILE))
     if is_in_chart:  # the operator reaches the pods at another address, so the commands omit --endpoints
-        there = replace(there, endpoints=read_variable(f"{ENV_PREFIX}_ENDPOINTS") or Invocation.endpoints)
+        there = replace(there, endpoints=os.environ.get(f"{ENV_PREFIX}_ENDPOINTS") or Invocation.endpoints)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = f"{NEEDS_CREDENTIALS}, " if has_tls else ""
     serve = f"garbagetruck serve --config {shell_quote(str(config))} --node-data-dir {data_dir}  # it serves alone"

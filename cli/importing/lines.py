@@ -5,7 +5,6 @@ Only a hash and a line number for each name stay in memory, to detect duplicates
 This module does not deal with the input's format and encoding (see `listings`), and does not call the cluster.
 """
 
-import codecs
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,7 +13,14 @@ from typing import IO, NamedTuple, Self
 
 from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_limits, convert_recursion_error
+from garbagetruck.base.reading import (
+    DEPTH_MAX,
+    TextError,
+    build_encoding_error,
+    build_nul_error,
+    check_parsed_value_limits,
+    convert_recursion_error,
+)
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings.formats import Format, read_rows
@@ -180,11 +186,15 @@ def _read_raw_lines(file: IO[bytes]) -> Iterator[bytes]:
 def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> ImportLine:
     if len(raw) > LINE_BYTES_MAX:
         raise InvalidLine(f"is longer than {LINE_BYTES_MAX} bytes; write one object a line")
+    if b"\0" in raw:
+        raise InvalidLine(str(build_nul_error()))
     try:
         with convert_recursion_error():
-            fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
+            fields = STRICT_JSON.decode(raw.decode("utf-8-sig"))
         if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX:
             check_parsed_value_limits(fields)
+    except UnicodeDecodeError as error:
+        raise InvalidLine(str(build_encoding_error(number))) from error
     except TextError as error:
         raise InvalidLine(f"{error.problem}; write it as in {EXAMPLE}") from error
     except ValueError as error:

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import IO, assert_never
 
 from garbagetruck.base.files import path_is_file
-from garbagetruck.base.reading import TextError
+from garbagetruck.base.reading import TextError, build_nul_error
 from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.listings.text import Text, split_chunks
+from garbagetruck.cli.listings.text import Text, build_utf16_or_nul_list_error, split_chunks
 
 
 class Format(StrEnum):
@@ -29,7 +29,7 @@ _UNSUPPORTED_FORMATS = (
     (r"PK\x03\x04|\udcd0\udccf\x11", "is a spreadsheet or an archive", "save it as CSV, or unpack it"),
     (r"PAR1[\0-\x1f]|ORC[\0-\x08\n\x11].*[\0-\x08]", "is Parquet or ORC", "export it as CSV"),
     (r"BZh\d1AY|\udcfd7zXZ|\(\udcb5/\udcfd", "is compressed, but not with gzip", "unpack it"),
-    (r"(?s)\0{8}|SQLite format|(?=.*\0)(.*?[\x01-\x08\x0e-\x1a]){8}", "is not text", "check that it is the right file"),
+    (r"\0{8}|SQLite format", "is not text", "check that it is the right file"),
     (r"\s*<[?!a-zA-Z].*>", "is XML or HTML", _ONE_A_LINE),
     (r"(total \S+\s+)?[-dl]([-r][-w][-xsStT]){3}\S? ", "is the output of `ls -l`", "use `find . -type f`"),
     (r"(---\r?\n)?(\w+:\r?\n *)?- \S.*\r?\n *(- |\w+: )", "is YAML or a list with dashes", _ONE_A_LINE),
@@ -38,6 +38,8 @@ _UNSUPPORTED_FORMATS = (
 )
 """Patterns that match the start of unsupported formats, each with the problem and the remedy to report."""
 _DETECTION_CHARACTERS_MAX = 2_000
+_CONTROL = re.compile(r"[\x01-\x08\x0e-\x1a]")
+_CONTROLS_MAX = 7
 _MANGLED_NAMES = (
     (r"\s.*|.*\s", "begins or ends with a space", "remove the spaces (psql adds none with -At)"),
     (r"""".*"|'.*'""", "is in quotes", "add --format json, or --format csv --column 1, to drop double quotes"),
@@ -76,8 +78,10 @@ def read_rows(file: IO[bytes], *, format: Format | None = None, column: str | No
 
 def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tuple[Format, Iterator[Row]]:  # noqa: A002  # the flag's name
     """Return a listing's format, detecting it if necessary, and an iterator over its rows (see `read_rows`)."""
-    text = Text.from_file(file, is_utf8=format == Format.NUL)
+    text = Text.from_file(file)
     found = Format(format) if format else _detect_format(text, column)
+    if found is Format.NUL:
+        _reject_utf16(text, is_format_given=bool(format))
     if column and found not in {Format.CSV, Format.PSQL, Format.JSON} and column.lower() != "key":
         raise TextError(f"has the format {found}, which has no column {column!r}", "leave --column out")
     rows = _read_rows_in_format(text, found, column, file)
@@ -106,6 +110,24 @@ def _detect_format(text: Text, column: str | None) -> Format:
     if column or tables.find_common_delimiters(head):
         return Format.CSV
     return Format.LINES
+
+
+def _reject_utf16(text: Text, *, is_format_given: bool) -> None:
+    """Raise `TextError` if what seems to be a list of NUL-terminated names may be UTF-16 without a byte order mark.
+
+    In UTF-16, each Latin letter and each line end has a NUL beside it, and the letters of many other alphabets have a
+    control character. A true list can show one of these signs too, so --format overrules a single one.
+    """
+    names = [each for each in text.start.split("\0") if each]
+    signs = [
+        sum(len(each) == 1 for each in names) * 2 > len(names),
+        any(each != each.strip("\r\n") for each in names[:-1]),
+        len(_CONTROL.findall(text.start, 0, _DETECTION_CHARACTERS_MAX)) > _CONTROLS_MAX,
+    ]
+    if signs.count(True) > 1:
+        raise build_nul_error()
+    if any(signs) and not is_format_given:
+        raise build_utf16_or_nul_list_error()
 
 
 def _read_rows_in_format(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:

@@ -18,7 +18,7 @@ from typing import IO, NamedTuple, override
 
 from garbagetruck.base.reading import TextError, convert_recursion_error
 from garbagetruck.cli.listings.documents import Document
-from garbagetruck.cli.listings.text import Text
+from garbagetruck.cli.listings.text import Text, build_utf16_or_nul_list_error
 from garbagetruck.cli.output.render import print_note
 
 LINES_MAX = 1_000_000
@@ -46,9 +46,10 @@ SPLIT = f"split the import into parts of at most {LINES_MAX:,} lines"
 _DOCUMENT = re.compile(r'\s*(\[|\{\s*"(resources|next_page_token)"|\{[^}\n]*\n\s*"|\{.*\r\{)')
 """Matches the start of a JSON document, such as an array, as opposed to JSON lines with one object on each line."""
 _NAMES_RESOURCE = re.compile(rb'"resource"\s*:')
+_HAS_NUL = build_utf16_or_nul_list_error(ADD_CLEANUP)
 _FORMATS = (
     (rb"PK\x03\x04|\xd0\xcf\x11\xe0", "is a spreadsheet or an archive", f"save it as CSV, and {ADD_CLEANUP}"),
-    (rb"(?s).*\0", "is not text", ADD_CLEANUP),
+    (rb"(?s).*\0", _HAS_NUL.problem, _HAS_NUL.remedy),
     (rb"RESOURCE |resources:", "is a table or YAML", "use `resource list -o json`"),
     (rb"\s*\{", 'has no object with the key "resource"', ADD_CLEANUP),
     (rb"(?s).{0,1000}[,;\t]", "looks like CSV, not JSON", ADD_CLEANUP),

@@ -1,6 +1,7 @@
-"""Reads a file as chunks of text and splits them into lines. It unpacks gzip and detects the encoding."""
+"""Reads a file of UTF-8, which may be gzipped, as chunks of text, and splits them into lines."""
 
 import codecs
+import gzip
 import io
 import re
 import zlib
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import IO, Self
 
-from garbagetruck.base.reading import TextError, detect_text_encoding
+from garbagetruck.base.reading import TextError, build_encoding_error, build_nul_error
 
 PIECE_BYTES = 256 << 10
 LINE_BYTES_MAX = 1 << 20
@@ -20,6 +21,7 @@ HEAD_LINES_MAX = 200
 
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 _BOM = "\ufeff"
+_GZIP_MAGIC = b"\x1f\x8b"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +29,7 @@ class Text:
     """The decoded content of a file, which can be iterated only once. Reading raises `OSError` and `TextError`."""
 
     start: str
-    """The first chunk. It is either the whole text, or was decoded from at least `PIECE_BYTES` bytes."""
+    """The first chunk. It is either the whole text, or was decoded from `PIECE_BYTES` bytes."""
     pieces: Iterator[str]
     """All chunks, including the first. Bytes that are not valid UTF-8 appear as surrogates."""
     is_whole: bool
@@ -35,13 +37,17 @@ class Text:
     was_gzipped: bool
 
     @classmethod
-    def from_file(cls, file: IO[bytes], *, is_utf8: bool = False) -> Self:
-        start, rest = _split_off_first_bytes(_read_chunks(file))
-        was_gzipped = start.startswith(b"\x1f\x8b")
+    def from_file(cls, file: IO[bytes]) -> Self:
+        """Begin to read a buffered file or pipe."""
+        chunks = _read_chunks(file)
+        start = next(chunks)
+        was_gzipped = start.startswith(_GZIP_MAGIC)
         if was_gzipped:
-            start, rest = _split_off_first_bytes(_gunzip(chain([start], rest)))
-        encoding = "utf-8" if is_utf8 else _detect_encoding(start)
-        pieces = _decode_chunks(chain([start], rest), encoding)
+            chunks = _read_gzip_chunks(_Rewound(io.BytesIO(start), file))
+            start = next(chunks)
+        if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            raise build_nul_error()
+        pieces = codecs.iterdecode(chain([start], chunks), "utf-8", "surrogateescape")
         first = next(pieces, "").lstrip(_BOM)
         return cls(first, chain([first], pieces), len(start) < PIECE_BYTES, was_gzipped)
 
@@ -60,11 +66,10 @@ class Text:
         """Yield the chunks, and raise `TextError` at invalid UTF-8 or a NUL byte."""
         line = 1
         for piece in self.pieces:
-            if not piece.isascii() and (bad := SURROGATE.search(piece)):
-                line += piece.count(self.line_end, 0, bad.start())
-                raise TextError(f"is not UTF-8 text (line {line})", "save it as UTF-8")
             if "\0" in piece:
-                raise TextError("has NUL bytes", "check that it is the right file, or add --format nul")
+                raise build_utf16_or_nul_list_error()
+            if not piece.isascii() and (bad := SURROGATE.search(piece)):
+                raise build_encoding_error(line + piece.count(self.line_end, 0, bad.start()))
             line += piece.count(self.line_end)
             yield piece
 
@@ -93,60 +98,36 @@ def split_chunks(pieces: Iterator[str], end: str) -> Iterator[str]:
         yield rest
 
 
-def _read_chunks(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the file's content in chunks.
+def build_utf16_or_nul_list_error(remedy_for_list: str = "add --format nul") -> TextError:
+    """Return the error for NUL bytes, which are in UTF-16 as well as in a list from `find -print0`."""
+    error = build_nul_error()
+    return TextError(error.problem, f"{error.remedy}; or, if each name ends with NUL, {remedy_for_list}")
 
-    A short read from a buffered file is treated as the end of the file, because on a terminal another read would block.
-    """
-    while piece := file.read(PIECE_BYTES):
+
+def _read_chunks(file: io.Reader[bytes]) -> Iterator[bytes]:
+    """Yield chunks of `PIECE_BYTES`, and then a shorter one. On a terminal, a read after that one would block."""
+    while len(piece := file.read(PIECE_BYTES)) == PIECE_BYTES:
         yield piece
-        if len(piece) < PIECE_BYTES and isinstance(file, io.BufferedIOBase):
-            return
+    yield piece
 
 
-def _split_off_first_bytes(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Read at least `PIECE_BYTES` if there are that many, and return those bytes and the remaining chunks."""
-    start = b""
-    while len(start) < PIECE_BYTES and (piece := next(pieces, b"")):
-        start += piece
-    return start, pieces
+@dataclass(frozen=True, slots=True)
+class _Rewound:
+    """A file with its first bytes put back, because a pipe cannot seek."""
+
+    start: io.BytesIO
+    rest: IO[bytes]
+
+    def read(self, size: int, /) -> bytes:
+        first = self.start.read(size)
+        return first + self.rest.read(size - len(first))
 
 
-def _gunzip(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Decompress gzip data, which may be several concatenated gzip files. No yielded chunk is empty."""
-    member = zlib.decompressobj(wbits=31)
+def _read_gzip_chunks(file: _Rewound) -> Iterator[bytes]:
     try:
-        for piece in pieces:
-            packed = piece
-            while packed:
-                if member.eof:
-                    member = zlib.decompressobj(wbits=31)
-                if plain := member.decompress(packed, PIECE_BYTES):
-                    yield plain
-                packed = member.unused_data if member.eof else member.unconsumed_tail
-    except zlib.error:
+        with gzip.GzipFile(fileobj=file, mode="rb") as plain:  # type: ignore[call-overload]  # it never seeks
+            yield from _read_chunks(plain)
+    except EOFError:
+        raise TextError("is a gzip file that is cut off", "fetch it again") from None
+    except gzip.BadGzipFile, zlib.error:
         raise TextError("is a damaged gzip file", "fetch it again") from None
-    if not member.eof:
-        raise TextError("is a gzip file that is cut off", "fetch it again")
-
-
-def _detect_encoding(start: bytes) -> str:
-    """Detect a file's encoding from its first bytes.
-
-    A list of short NUL-terminated names can look like UTF-16 without a byte order mark. So that guess is accepted only
-    if the decoded text has a line break or begins like JSON.
-    """
-    encoding = detect_text_encoding(start)
-    if encoding.endswith(("-le", "-be")) and not re.search(
-        r'[\r\n]|^\s*[\[{]\s*["{\]]', start.decode(encoding, "ignore")
-    ):
-        return "utf-8"
-    return encoding
-
-
-def _decode_chunks(pieces: Iterator[bytes], encoding: str) -> Iterator[str]:
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
-    try:
-        yield from codecs.iterdecode(pieces, encoding, errors)
-    except UnicodeError:
-        raise TextError("is not UTF-8 text", "save it as UTF-8") from None

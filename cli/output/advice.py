@@ -5,6 +5,7 @@ commands that would ask for confirmation also get --yes. A command stays a list 
 it, and no message is searched or edited.
 """
 
+import os
 from collections.abc import Iterable, Iterator, Sequence
 
 from garbagetruck.base.commands import (
@@ -17,7 +18,6 @@ from garbagetruck.base.commands import (
     format_words,
 )
 from garbagetruck.base.targets import is_location
-from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_prompt
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
@@ -155,4 +155,4 @@ def iter_connection_flags(invocation: Invocation) -> Iterator[str]:
 
 def _flag_value_if_omitted(name: str) -> str:
     """Return the value that a shared flag has when it is omitted: its environment variable, or else its default."""
-    return read_variable(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)
+    return os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)

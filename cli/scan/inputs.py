@@ -73,7 +73,7 @@ class Reading:
         text.
         """
         file.seek(start)
-        yield from Text.from_file(file, is_utf8=self.format == Format.NUL).pieces
+        yield from Text.from_file(file).pieces
         if with_names:
             file.seek(start)
             yield from (f"\n{row.name}" for row in open_rows(file, self.format, self.column)[1])

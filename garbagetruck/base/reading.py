@@ -10,7 +10,6 @@ Every function blocks.
 """
 
 import codecs
-import json
 import os
 import re
 import select
@@ -30,7 +29,6 @@ TOML_BYTES_MAX = 1 << 20
 SECRET_BYTES_MAX = 64 << 10
 PEM_BYTES_MAX = 16 << 20
 """The size limit for a PEM file. It also applies to a kubeconfig, which can embed certificates."""
-VALUES_MAX = 100_000
 DEPTH_MAX = 32
 """The maximum nesting depth of tables and lists in a parsed file."""
 NUMBER_BITS_MAX = 1_024
@@ -151,14 +149,6 @@ def check_size(content: bytes, bytes_max: int) -> None:
         raise TextError(f"is larger than {size}", _RIGHT_FILE)
 
 
-def detect_text_encoding(start: bytes) -> str:
-    """Detect whether text that starts with these bytes is UTF-8, UTF-16 or UTF-32, and return the codec's name.
-
-    The codec removes any byte order mark. UTF-16 is supported because PowerShell writes it.
-    """
-    return json.detect_encoding(start)
-
-
 def decode(content: bytes) -> str:
     """Decode a file's content as UTF-8. Raise `TextError` if it is anything else."""
     if b"\0" in content:
@@ -211,14 +201,6 @@ def check_parsed_value_limits(value: object, depth: int = 0) -> None:
             check_parsed_value_limits(each, depth + 1)
     elif isinstance(value, int) and value.bit_length() > NUMBER_BITS_MAX:
         raise _build_huge_number_error()
-
-
-def check_document_limits(*, depth: int = 0, values: int = 0) -> None:
-    """Raise `TextError` if a document's nesting depth or number of values exceeds the limit."""
-    if depth > DEPTH_MAX:
-        raise _build_nesting_error()
-    if values > VALUES_MAX:
-        raise TextError(f"has more than {VALUES_MAX:,} keys and values", _RIGHT_FILE)
 
 
 def _build_nesting_error() -> TextError:

@@ -6,7 +6,6 @@ The operator also edits the file, so an edit here replaces single values, and pr
 import json
 import textwrap
 from collections.abc import Mapping
-from itertools import chain
 from typing import Any
 
 import msgspec
@@ -14,7 +13,7 @@ import tomlkit
 import yaml
 
 from garbagetruck import __version__
-from garbagetruck.base.reading import TextError, check_document_limits, convert_recursion_error
+from garbagetruck.base.reading import TextError, convert_recursion_error
 from garbagetruck.cli.setup.kubernetes.options import IMAGE_USER, Image, User
 
 SECRETS_FOLDER = "/etc/secrets"
@@ -174,8 +173,8 @@ class Values(msgspec.Struct, rename="camel"):
 
 def parse(text: str) -> Values:
     try:
-        _check_limits(text)
-        loaded = _load(text)
+        with convert_recursion_error():
+            loaded = _load(text)
     except yaml.YAMLError as error:
         raise TextError(
             f"is not valid YAML: {_describe_yaml_error(error)}", "correct it, and indent with spaces"
@@ -192,20 +191,6 @@ def parse(text: str) -> Values:
 def _is_set(key: object, value: object) -> bool:
     """Return False for a top-level null that stands for the default, and for a key that the chart cannot have."""
     return isinstance(key, str) and (value is not None or key == "podSecurityContext")
-
-
-def _check_limits(text: str) -> None:
-    """Raise `TextError` if the YAML is too deep or too large. An alias counts as a copy of what it refers to."""
-    with convert_recursion_error():
-        waiting = [(yaml.compose(text, yaml.SafeLoader), 1)]
-    values = 0
-    while waiting:
-        node, depth = waiting.pop()
-        if isinstance(node, yaml.CollectionNode):
-            children = list(chain(*node.value)) if isinstance(node, yaml.MappingNode) else node.value
-            values += len(children)
-            check_document_limits(depth=depth, values=values)
-            waiting += [(each, depth + 1) for each in children]
 
 
 def _load(text: str) -> object:

@@ -24,7 +24,7 @@ def imported():
     return sorted(json.loads(each)["resource"] for each in Path("garbage").read_text().splitlines())
 
 
-@pytest.mark.parametrize("pack", [str.encode, lambda text: gzip.compress(text.encode("utf-16"))])
+@pytest.mark.parametrize("pack", [str.encode, lambda text: gzip.compress(text.encode("utf-8-sig"))])
 def test_unread_column_is_never_imported(site, pack):
     site.plant(*PHOTOS, "avatars/ann.png", "avatars/lost.png")
     site.refer(*PHOTOS)
@@ -37,6 +37,26 @@ def test_unread_column_is_never_imported(site, pack):
     assert lists == [("used", "lines", "", 40), ("users", "csv", "name", 0)]
     site.scan(f"--references used --references users {ALLOWING}")
     assert imported() == ["avatars/lost.png"]
+
+
+LIST = "".join(f"{each}\r\n" for each in ["ä.jpg", *PHOTOS])
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (LIST.encode("utf-16"), "as UTF-16 has"),
+        (LIST.encode("utf-16-le"), "as UTF-16 has"),
+        (LIST.encode("cp1252"), "such as Windows-1252"),
+        (gzip.compress(LIST.encode())[:-20], "cut off"),
+    ],
+    ids=["utf-16", "utf-16 without a mark", "windows-1252", "cut gzip"],
+)
+def test_i1_unreadable_list_stops_the_scan(site, content, cause):
+    site.plant("ä.jpg", *PHOTOS)
+    site.write("used", content)
+    assert cause in site.scan(f"--references used {ALLOWING}", exits=1).stderr
+    assert not Path("garbage").exists()
 
 
 def test_each_list_may_have_its_column(site):

@@ -35,18 +35,10 @@ def test_command_names_the_depth(tmp_path, monkeypatch, line, content, depth):
     assert TOO_DEEP in ran.stderr
 
 
-def chain_of_aliases(length, width):
-    lines = [f"a{at + 1}: &a{at + 1} [{f'*a{at}, ' * width}]" for at in range(length)]
-    return "\n".join(["a0: &a0 []", *lines])
-
-
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
         pytest.param("a:\n" + "- " * 2_000 + "b", TOO_DEEP, id="deep"),
-        pytest.param("a: &a [*a]", TOO_DEEP, id="loop"),
-        pytest.param(chain_of_aliases(40, 1), TOO_DEEP, id="deep aliases"),
-        pytest.param(chain_of_aliases(10, 10), "has more than 100,000 keys and values", id="wide aliases"),
         pytest.param("a: 2026-13-01", "no valid date", id="date"),
     ],
 )

@@ -1,11 +1,12 @@
-"""The command line and the node take variables from env files with quotes, spaces or CRLF."""
+"""A command or a node refuses a variable to which an env file has added quotes, spaces or a carriage return."""
 
 import pytest
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
+from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import load_settings
-from tests.unit.cli.running import as_printed, fields
+from tests.unit.cli.running import fields
 
 MEMBER = '{"id": "n1", "api": "localhost:1", "http": "localhost:2", "raft": "localhost:3", "peer": "localhost:4"}'
 NODE = {
@@ -13,61 +14,48 @@ NODE = {
     "GARBAGETRUCK_CLUSTER_MEMBERS": f"[{MEMBER}]",
     "GARBAGETRUCK_NODE_ID": "n1",
     "GARBAGETRUCK_NODE_DATA_DIR": "/var/lib/truck",
-    "GARBAGETRUCK_MEMORY_LIMIT": "1GiB",
-    "GARBAGETRUCK_RAFT_HEARTBEAT": "50ms",
-    "GARBAGETRUCK_ACCESS_MODE": "off",
 }
-every_form = pytest.mark.parametrize("form", ['"{}"', "'{}'", "{}\r", " {} ", '"{}"\r'])
 
 
-@every_form
-def test_node_has_the_same_settings(form):
-    written = {name: form.format(value) for name, value in NODE.items()}
-    assert load_settings(None, written).settings == load_settings(None, NODE).settings
-
-
-def test_i2_node_finds_the_folder_that_a_crlf_file_once_named(tmp_path):
-    (folder := tmp_path / "data\r").mkdir()
-    assert load_settings(None, NODE | {"GARBAGETRUCK_NODE_DATA_DIR": str(folder)}).settings.node.data_dir == folder
+def test_i2_node_does_not_start_in_another_folder():
+    with pytest.raises(SettingsError, match="GARBAGETRUCK_NODE_DATA_DIR has a line end"):
+        load_settings(None, NODE | {"GARBAGETRUCK_NODE_DATA_DIR": "/var/lib/truck\r"})
 
 
 def test_secret_stays_exact_with_a_warning():
     handlers = '{"db": {"kind": "sql", "dsn": {"env": "DSN"}}}'
     loaded = load_settings(None, NODE | {"GARBAGETRUCK_HANDLERS": handlers, "DSN": '"hunter2"'})
     assert loaded.settings.handlers["db"].options["dsn"].value == '"hunter2"'
-    assert [each for each in loaded.warnings if "DSN includes the quotes" in each]
+    assert [each for each in loaded.warnings if "DSN has quotes" in each]
 
 
-@every_form
-async def test_command_reads_shared_and_typed_flags(api, monkeypatch, form):
-    variables = {
-        "ENDPOINTS": f"127.0.0.1:{api.port}",
-        "NAMESPACE": "default",
-        "OUTPUT": "name",
-        "TOKEN_FILE": "",
-        "TLS_AUTHORITY": "",
-        "LEASE_ACQUIRE_TTL": "1m",
-    }
-    for name, value in variables.items():
-        monkeypatch.setenv(f"GARBAGETRUCK_{name}", form.format(value))
-    ran = await as_printed("garbagetruck lease acquire r --holder h")
-    assert (await fields(api, f"lease get {ran.stdout}"))["ttl_ms"] == 60_000
+@pytest.mark.parametrize(
+    ("form", "cause"), [('"{}"', 'quotes in its value ("…")'), ("{}\r", "a line end"), ("{} ", "spaces")]
+)
+@pytest.mark.parametrize(
+    ("line", "name", "value"),
+    [
+        ("lease list", "NAMESPACE", "default"),
+        ("lease acquire r", "LEASE_ACQUIRE_TTL", "1m"),
+        ("lease acquire r --ttl 1m", "LEASE_ACQUIRE_CLEANUP", "file:path=a"),
+        ("cleanup now --reason r --yes", "CLEANUP_NOW_PREFIX", ""),
+        ("run true", "DIR", "/srv/scratch"),
+    ],
+)
+def test_i1_variable_never_names_something_else(line, name, value, form, cause):
+    ran = CliRunner().invoke(app, line, env={f"GARBAGETRUCK_{name}": form.format(value)})
+    assert ran.exit_code == 2
+    assert f"GARBAGETRUCK_{name} has {cause}" in ran.stderr
 
 
-async def test_free_text_loses_its_line_end(api, monkeypatch):
-    monkeypatch.setenv("GARBAGETRUCK_LEASE_ACQUIRE_HOLDER", "h\r")
-    assert (await fields(api, "lease acquire r --ttl 1m"))["holder"] == "h"
+async def test_flag_overrides_a_bad_variable(api, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", '"other"')
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", '"other"')
+    acquired = await fields(api, "lease acquire r --ttl 1m -n default --holder ' h'")
+    assert (acquired["namespace"], acquired["holder"]) == ("default", " h")
 
 
-@pytest.mark.parametrize(("prefix", "cause"), [('""', "quotes"), ("r ", "spaces")])
-async def test_i1_prefix_never_widens(api, monkeypatch, prefix, cause):
-    await fields(api, "lease acquire r --ttl 1m --holder h")
-    monkeypatch.setenv("GARBAGETRUCK_RESOURCE_LIST_PREFIX", prefix)
-    ran = await as_printed(f"garbagetruck resource list -o name --endpoints 127.0.0.1:{api.port}")
-    assert ran.stdout == ""
-    assert f"GARBAGETRUCK_RESOURCE_LIST_PREFIX includes the {cause}" in ran.stderr
-
-
-def test_overridden_variable_causes_no_warning(monkeypatch):
-    monkeypatch.setenv("GARBAGETRUCK_RESOURCE_LIST_PREFIX", '"a"')
-    assert "Warning" not in CliRunner().invoke(app, "resource list --prefix a --timeout 1ms").stderr
+async def test_cleanup_from_a_variable_may_contain_spaces(api, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_LEASE_ACQUIRE_CLEANUP", "file:path=a b")
+    await fields(api, "lease acquire r --ttl 1m")
+    assert (await fields(api, "resource get r"))["cleanup"]["parameters"] == {"path": "a b"}

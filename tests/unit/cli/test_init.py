@@ -286,11 +286,10 @@ def test_scratch_of_the_first_run_is_the_default_root(folder):
     assert variables_of(folder / "n1/scratch.env")["NAMESPACE"] == "scratch"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_later_options_are_appended_to_edited_files(folder, encoding):
+def test_later_options_are_appended_to_edited_files(folder):
     init(*FIRST)
     for name in ("cluster.toml", "grants.toml"):
-        (folder / name).write_text((folder / name).read_text() + "# mine", encoding=encoding, newline="\r\n")
+        (folder / name).write_text((folder / name).read_text() + "# mine", encoding="utf-8-sig", newline="\r\n")
     (folder / "secrets/db.password").write_text("w0rd\n")
     init("--scratch", "/srv/scratch", "--postgres", DSN)
     settings = settings_of(folder / "n1")

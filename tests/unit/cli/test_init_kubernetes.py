@@ -222,13 +222,18 @@ def test_storage_is_added_to_the_config(folder, after):
     assert "a different storage" in refusal(folder, "--postgres", f"{DSN}2", exits=2)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @already_written
-def test_values_that_windows_has_saved_are_read(folder, encoding):
-    (folder / "values.yaml").write_text((folder / "values.yaml").read_text(), encoding=encoding, newline="\r\n")
+def test_values_that_windows_has_saved_are_read(folder):
+    (folder / "values.yaml").write_text((folder / "values.yaml").read_text(), encoding="utf-8-sig", newline="\r\n")
     init("--claim", "files", "--postgres", DSN)
     assert values_of(folder)["volumes"][0]["persistentVolumeClaim"] == {"claimName": "files"}
     assert tomllib.loads(values_of(folder)["config"]).keys() == {"handlers", "storage"}
+
+
+@already_written
+def test_values_in_utf16_are_refused(folder):
+    (folder / "values.yaml").write_text((folder / "values.yaml").read_text(), encoding="utf-16")
+    assert "values.yaml is not UTF-8 text" in refusal(folder)
 
 
 @already_written

@@ -75,9 +75,54 @@ LAYOUTS = {
 def test_every_format_gives_the_same_names(layout):
     content = LAYOUTS[layout]
     for end in ("\n", "\r\n", "\r"):
-        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
+        for encoding in ("utf-8", "utf-8-sig"):
             encoded = content.replace("\n", end).encode(encoding)
             assert names(encoded) == names(gzip.compress(encoded)) == NAMES, (end, encoding)
+
+
+WIDE_ENCODINGS = ("utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be")
+
+
+@pytest.mark.parametrize("encoding", WIDE_ENCODINGS)
+def test_i1_utf16_is_refused_with_or_without_a_mark(encoding):
+    others = ["a.jpg", "漢字.txt", "漢字\r\n写真\r\n", "фотография\n", "a.jpg\0b.jpg\0"]
+    for content in (*LAYOUTS.values(), *others):
+        for pack in (bytes, gzip.compress):
+            with pytest.raises(TextError, match=r"as UTF-16 has; save it as UTF-8"):
+                rows(pack(content.encode(encoding)))
+
+
+@pytest.mark.parametrize("form", Format)
+def test_i1_no_format_makes_utf16_a_list(form):
+    for encoding in WIDE_ENCODINGS:
+        with pytest.raises(TextError):
+            rows("a.jpg\r\nb.jpg\r\n".encode(encoding), format=form)
+
+
+@pytest.mark.parametrize("lines", [1, 100, text.PIECE_BYTES // 10])
+def test_i1_utf16_that_powershell_has_appended_is_refused(lines):
+    with pytest.raises(TextError, match="as UTF-16 has"):
+        rows(b"photos/a.jpg\n" * lines + "b.jpg\r\n".encode("utf-16-le"))
+
+
+@pytest.mark.parametrize("layout", ["lines", "csv", "semicolons", "psql", "s3 ls", "array"])
+def test_i1_windows_1252_is_refused(layout):
+    with pytest.raises(TextError, match=r"such as Windows-1252; save it as UTF-8"):
+        rows(LAYOUTS[layout].encode("cp1252", "ignore"))
+
+
+@pytest.mark.parametrize("piece_bytes", [50, text.PIECE_BYTES])
+def test_i1_gzip_that_is_cut_or_damaged_is_no_shorter_list(monkeypatch, piece_bytes):
+    monkeypatch.setattr(text, "PIECE_BYTES", piece_bytes)
+    packed = gzip.compress("".join(f"photos/{each}.jpg\n" for each in range(100)).encode(), mtime=0)
+    assert len(rows(packed)) == 100
+    for size in range(2, len(packed)):
+        with pytest.raises(TextError, match="cut off"):
+            rows(packed[:size])
+        with pytest.raises(TextError, match="cut off"):
+            rows(packed + packed[:size])
+    with pytest.raises(TextError, match="damaged"):
+        rows(packed[:-8] + bytes(8))
 
 
 @pytest.mark.parametrize(
@@ -88,9 +133,10 @@ def test_every_format_gives_the_same_names(layout):
         ("null\n", {}, []),
         (" path \n------\n(0 rows)\n", {}, []),
         ('{\n"RequestCharged": null,\n"Prefix": ""\n}', {}, []),
-        ("a\0b\0", {}, ["a", "b"]),
-        (' a\n\0"b"\0\0path', {}, [" a\n", '"b"', "path"]),
-        ("a\0b\0\n", {}, ["a", "b"]),
+        ("a\0b\0", {"format": "nul"}, ["a", "b"]),
+        ("".join(f"{each}\0" for each in range(30)), {}, list(map(str, range(30)))),
+        (' a\n\0"b"\0\0path', {"format": "nul"}, [" a\n", '"b"', "path"]),
+        ("./a\0./b\nc\0\n", {}, ["./a", "./b\nc"]),
         (b"caf\xe9\0", {}, [os.fsdecode(b"caf\xe9")]),
         ("[2020] a.jpg\n{b}.jpg\n", {}, ["[2020] a.jpg", "{b}.jpg"]),
         ("a.jpg\nb.jpg\nkey,value\n", {}, ["a.jpg", "b.jpg", "key,value"]),
@@ -174,10 +220,11 @@ def test_names_are_exact(content, flags, expected):
         ('[{"path": "a"}, {"path": "b"}', {}, "not JSON"),
         ('{"fileSchema": "Bucket, Key", "files": []}', {}, "pipe"),
         ('{"fileSchema": "", "fileFormat": "Parquet"}', {}, "Parquet"),
+        ("a\0b\0", {}, "UTF-16.*--format nul"),
         ("a\0b\nc\n", {}, "line end instead of NUL"),
         ("a\0b\0", {"format": "lines"}, "--format nul"),
-        ("a\0", {"column": "2"}, "leave --column out"),
-        (b"a\ncaf\xe9\n", {}, r"not UTF-8 text \(line 2\)"),
+        ("a.jpg\0", {"column": "2"}, "leave --column out"),
+        (b"a\ncaf\xe9\n", {}, "line 2 is in another encoding"),
         (gzip.compress(b"a\nb\n", mtime=0)[:-4], {}, "cut off"),
         (gzip.compress(b"a\n", mtime=0) + b"b\n", {}, "damaged"),
         (b"PK\x03\x04\x14\0", {}, "spreadsheet"),

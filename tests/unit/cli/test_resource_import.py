@@ -62,7 +62,8 @@ def test_flags_supply_line_defaults() -> None:
     ("bad", "problem"),
     [
         (b"{", "is not JSON"),
-        (b"\xff", "is not JSON"),
+        (b"\xff", "such as Windows-1252"),
+        ("{}".encode("utf-16-le"), "as UTF-16 has"),
         (b"[" * 500_000, "nested more than 32 levels"),
         (b"[" * 50_000 + b"]" * 50_000, "nested more than 32 levels"),
         (b"# uploads", "at '# uploads"),
@@ -255,7 +256,7 @@ def test_missing_file_is_usage_error(tmp_path: Path) -> None:
 TWO = [line("ä"), line("b")]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     "text",
     [
@@ -351,7 +352,9 @@ async def test_dot_slash_names_get_one_warning(api, tmp_path):
     ("content", "cause"),
     [
         (b"resource,cleanup\n" + b"a,file:path=a\n" * 2_000, "looks like CSV"),
-        ('Uploads\r\n"resource";"cleanup"\r\n'.encode("utf-16"), "looks like CSV"),
+        ('Uploads\r\n"resource";"cleanup"\r\n'.encode("utf-8-sig"), "looks like CSV"),
+        *((json.dumps(TWO).encode(each), "as UTF-16 has") for each in ("utf-16", "utf-16-le", "utf-16-be")),
+        (json.dumps(TWO[0]).encode("utf-16-le"), "as UTF-16 has"),
         (b"a.jpg\nb.jpg\n", "is not a list of JSON objects"),
         (b'["a.jpg", "b.jpg"]', "is not a list of JSON objects"),
         (b'{"name": "a"}\n' * 2_000, 'no object with the key "resource"'),
@@ -414,7 +417,7 @@ def test_endless_input_is_refused(monkeypatch, start, unit, problem):
 
 
 def test_endless_zeros_are_refused():
-    with pytest.raises(TextError, match="is not text"), spool_input("/dev/zero"):
+    with pytest.raises(TextError, match="NUL bytes"), spool_input("/dev/zero"):
         pass
 
 
@@ -424,13 +427,12 @@ def test_endless_lines_are_cut(monkeypatch):
         assert found.is_cut
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
+def test_document_is_read_across_pieces(tmp_path, monkeypatch):
     monkeypatch.setattr(pieces, "PIECE_BYTES", 101)
     monkeypatch.setattr(documents, "LINE_BYTES_MAX", 200)
     names = [f"😀ä{number}" for number in range(300)]
     listing = {"resources": list(map(line, names)), "next_page_token": ""}
-    (tmp_path / "file").write_text(json.dumps(listing, indent=1, ensure_ascii=False), encoding=encoding)
+    (tmp_path / "file").write_text(json.dumps(listing, indent=1, ensure_ascii=False))
     with spool_input(str(tmp_path / "file")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted(*names)
 

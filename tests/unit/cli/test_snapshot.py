@@ -383,7 +383,9 @@ def test_restore_in_a_pod_of_the_chart_advises_its_values(folder, config):
 
 def test_restore_shows_no_count_that_it_does_not_know(folder, config, monkeypatch):
     known = report.report
-    monkeypatch.setattr(report, "report", lambda *given: known(*given) | {"leases": None, "later_entries": 3})
+    monkeypatch.setattr(
+        "garbagetruck.cli.commands.snapshot.report", lambda *given: known(*given) | {"leases": None, "later_entries": 3}
+    )
     rows = [each.split() for each in run("restore", "--from", folder, "--config", config, "--yes").stdout.splitlines()]
     assert ["later", "entries", "3"] in rows
     assert "leases" not in [each[0] for each in rows]
