@@ -1,6 +1,6 @@
 """The entry point of the `garbagetruck` command.
 
-`app` is imported inside `main`, so that Ctrl-C during the imports prints no traceback.
+`app` is imported only when `main` calls it, so that Ctrl-C during the imports prints no traceback.
 """
 
 import errno
@@ -11,6 +11,9 @@ import sys
 
 from garbagetruck import __version__
 from garbagetruck.cli.root_help import ROOT_HELP
+lazy from garbagetruck.base.forking import turn_fork_handlers_off
+lazy from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
+lazy from garbagetruck.cli.app import app
 
 # These are copies of `Exit.REFUSED` and `Exit.INTERRUPTED`, so that this module does not have to import `exits`.
 FAILED = 1
@@ -36,11 +39,7 @@ def main() -> None:
         if answer and _try_write_stdout(answer):
             return
         gc.disable()  # imports create many objects but no garbage; see `app.enable_garbage_collector`
-        from garbagetruck.base.forking import turn_fork_handlers_off
-
         turn_fork_handlers_off()  # this must happen before a command imports gRPC
-        from garbagetruck.cli.app import app
-
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(errors="backslashreplace")
@@ -48,8 +47,6 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
     except (ImportError, AttributeError, NotImplementedError) as error:  # other systems lack some of Python's APIs
-        from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
-
         if IS_LINUX:
             raise
         sys.exit(f"Error: {NEEDS_LINUX} ({error!r})")

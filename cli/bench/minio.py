@@ -19,6 +19,8 @@ from http import HTTPStatus
 from itertools import batched
 from pathlib import Path
 
+lazy from botocore import auth, awsrequest, credentials  # botocore is optional: it is in the extra `s3`
+
 from garbagetruck.chaos.processes.lifetime import wrap_command_to_die_with_parent
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.cluster.local.ports import free_base_port
@@ -130,8 +132,6 @@ class Minio:
 
         botocore is used only for signing, because its client would also read the user's own AWS settings.
         """
-        from botocore import auth, awsrequest, credentials  # botocore is optional: it is in the extra `s3`
-
         digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         request = awsrequest.AWSRequest(method, f"http://{self._address}{path}", {"Content-MD5": digest}, body)
         auth.S3SigV4Auth(credentials.Credentials(USER, self._password), "s3", "us-east-1").add_auth(request)

@@ -16,7 +16,7 @@ from concurrent.futures import ProcessPoolExecutor
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -26,14 +26,18 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.flags import Shape, format_examples
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import print_data, print_note
-
-if TYPE_CHECKING:
-    from garbagetruck.chaos.mutants.mutant import Mutant
-    from garbagetruck.chaos.mutants.run import Judged
-    from garbagetruck.chaos.report import Report
-    from garbagetruck.chaos.scenarios.scenario import Scenario
-    from garbagetruck.chaos.stage import Plan
-
+lazy from garbagetruck.chaos.mutants.mutant import Mutant
+lazy from garbagetruck.chaos.mutants.run import Judged, ProcessPool
+lazy from garbagetruck.chaos.mutants.table import MUTANTS
+lazy from garbagetruck.chaos.mutants.trial import TrialOutcome
+lazy from garbagetruck.chaos.processes.cluster import ClusterFailed
+lazy from garbagetruck.chaos.report import Report, build_undecided_report
+lazy from garbagetruck.chaos.run import run_scenario
+lazy from garbagetruck.chaos.scenarios import SCENARIOS
+lazy from garbagetruck.chaos.scenarios.scenario import Scenario
+lazy from garbagetruck.chaos.simulator.result import RunOutcome
+lazy from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command, silence_logs
+lazy from garbagetruck.chaos.stage import Plan
 
 VIOLATED = Exit.REFUSED
 SURVIVED = Exit.REFUSED
@@ -129,8 +133,6 @@ def _simulate_seeds(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[
 
 def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
     """Run the simulator with one seed, and return the result without its long history, which the seed can reproduce."""
-    from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command, silence_logs
-
     silence_logs()
     try:
         result = WORLDS[world](seed, ())
@@ -169,8 +171,6 @@ def check_mutants(
     A mutant is the code with one safeguard disabled. A control run without any mutant comes first. Exit code 0: all
     mutants were caught; 1: at least one was not; 3: some runs were inconclusive.
     """
-    from garbagetruck.chaos.mutants.table import MUTANTS
-
     chosen = _select_by_name(name or (), MUTANTS, "`garbagetruck chaos mutants --list` shows the valid names")
     if list_:
         _print_mutant_list(chosen, output)
@@ -199,7 +199,7 @@ def _select_by_name[T](names: Sequence[str], known: Mapping[str, T], remedy: str
     return [known[name] for name in names or known]
 
 
-def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
+def _print_mutant_list(chosen: Iterable[Mutant], output: Shape) -> None:
     rows = [
         {
             "mutant": each.name,
@@ -222,14 +222,12 @@ def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
         print_data(f"  caught by: {row['caught_by']}")
 
 
-async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | None, list["Judged"]]:
+async def _run_mutants(chosen: Sequence[Mutant], jobs: int) -> tuple[str | None, list[Judged]]:
     """Run the checks on the unchanged code as a control, and then with each mutant.
 
     Return the control's failure, or None if it passed, and the mutants' results. If the control fails, no mutant is
     run.
     """
-    from garbagetruck.chaos.mutants.run import ProcessPool
-
     bench = ProcessPool(jobs)
     print_note(f"control: first running the checks for {len(chosen)} mutants on the unmodified code")
     control_failure = await bench.run_control(chosen)
@@ -238,14 +236,12 @@ async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | Non
     return None, await bench.run_trials(chosen, lambda each: print_note(_format_mutant_result(each)))
 
 
-def _format_mutant_result(judged: "Judged") -> str:
+def _format_mutant_result(judged: Judged) -> str:
     trial = judged.trial
     return f"{judged.mutant.name} {trial.fate.value} in {judged.seconds:.1f} s: {trial.said}"
 
 
-def _mutant_summary_lines(control_failure: str | None, judged: Sequence["Judged"]) -> list[str]:
-    from garbagetruck.chaos.mutants.trial import TrialOutcome
-
+def _mutant_summary_lines(control_failure: str | None, judged: Sequence[Judged]) -> list[str]:
     if control_failure is not None:
         return [f"undecided: without any mutant, {control_failure}"]
     counts = {fate: sum(each.trial.fate is fate for each in judged) for fate in TrialOutcome}
@@ -257,7 +253,7 @@ def _mutant_summary_lines(control_failure: str | None, judged: Sequence["Judged"
     return lines
 
 
-def _mutant_result_to_json(judged: "Judged") -> Mapping[str, Any]:
+def _mutant_result_to_json(judged: Judged) -> Mapping[str, Any]:
     mutant = judged.mutant
     trial = judged.trial
     return {
@@ -272,9 +268,7 @@ def _mutant_result_to_json(judged: "Judged") -> Mapping[str, Any]:
     }
 
 
-def _mutants_exit_code(control_failure: str | None, judged: Sequence["Judged"]) -> Exit:
-    from garbagetruck.chaos.mutants.trial import TrialOutcome
-
+def _mutants_exit_code(control_failure: str | None, judged: Sequence[Judged]) -> Exit:
     fates = {each.trial.fate for each in judged}
     if TrialOutcome.SURVIVED in fates:
         return SURVIVED
@@ -311,8 +305,6 @@ Size = Annotated[
 @app.command("list", epilog=format_examples("garbagetruck chaos list"))
 def list_scenarios(output: Output = Shape.TABLE) -> None:
     """List the scenarios."""
-    from garbagetruck.chaos.scenarios import SCENARIOS
-
     if output is Shape.JSON:
         listed = [
             {"scenario": each.name, "summary": each.summary, "covers": [*each.covers]} for each in SCENARIOS.values()
@@ -364,8 +356,6 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     Each scenario gets a fresh cluster. Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no
     effect.
     """
-    from garbagetruck.chaos.scenarios import SCENARIOS
-
     scenarios = _select_by_name(scenario, SCENARIOS, f"choose from {', '.join(SCENARIOS)}")
     chosen_seed = secrets.randbits(32) if seed is None else seed
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-")) if keep is None else keep.absolute()
@@ -406,9 +396,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     raise typer.Exit(code)
 
 
-def _build_scenario_plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
-    from garbagetruck.chaos.stage import Plan
-
+def _build_scenario_plan(scenario: Scenario, seed: int, flags: Flags) -> Plan:
     return Plan(
         seed=seed,
         duration_s=_parse_duration_flag("--duration", flags, scenario.duration_s),
@@ -444,11 +432,7 @@ def _create_run_folder(folder: Path, name: str) -> Path:
     return made
 
 
-def _run_one_scenario(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Report":
-    from garbagetruck.chaos.processes.cluster import ClusterFailed
-    from garbagetruck.chaos.report import build_undecided_report
-    from garbagetruck.chaos.run import run_scenario
-
+def _run_one_scenario(scenario: Scenario, plan: Plan, folder: Path, repeat: str) -> Report:
     print_note(f"{scenario.name}: {scenario.summary} Seed {plan.seed}.")
     try:
         return asyncio.run(run_scenario(scenario, plan, folder=folder, repeat=repeat, say=print_note))
@@ -456,9 +440,7 @@ def _run_one_scenario(scenario: "Scenario", plan: "Plan", folder: Path, repeat: 
         return build_undecided_report(scenario.name, plan.seed, str(error), repeat)
 
 
-def _scenarios_exit_code(reports: Sequence["Report"]) -> Exit:
-    from garbagetruck.chaos.simulator.result import RunOutcome
-
+def _scenarios_exit_code(reports: Sequence[Report]) -> Exit:
     verdicts = {each.verdict for each in reports}
     if RunOutcome.VIOLATED in verdicts:
         return VIOLATED

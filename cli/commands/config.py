@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,9 +16,10 @@ from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.arguments.lists import is_list_of_words
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, print_data, print_note
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.config.loading import LoadedSettings
+lazy from garbagetruck.cluster.access import issuing
+lazy from garbagetruck.cluster.config.checks import SettingsError
+lazy from garbagetruck.cluster.config.loading import LoadedSettings, list_settings, load_settings
+lazy from garbagetruck.cluster.node.preflight import check_configuration, check_grants
 
 app = typer.Typer(name="config", description="Check and show a node's configuration.", no_args_is_help=True)
 ConfigFile = Annotated[
@@ -74,8 +75,6 @@ data_dir = "n1"
 )
 def check_config(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
-    from garbagetruck.cluster.node.preflight import check_configuration
-
     watchdog = threading.Timer(CHECK_S_MAX, _exit_on_check_timeout)
     watchdog.start()
     has_faults = threading.Event()
@@ -121,11 +120,8 @@ def print_example() -> None:
     print_data(EXAMPLE.removesuffix("\n"))
 
 
-def load_settings_or_exit(config: Path, arguments: list[str]) -> "LoadedSettings":
+def load_settings_or_exit(config: Path, arguments: list[str]) -> LoadedSettings:
     """Load the settings from file, environment and flags. If they are invalid, print every problem and exit."""
-    from garbagetruck.cluster.config.checks import SettingsError
-    from garbagetruck.cluster.config.loading import load_settings
-
     try:
         return load_settings(config, os.environ, _parse_setting_flags(arguments))
     except SettingsError as error:
@@ -135,16 +131,12 @@ def load_settings_or_exit(config: Path, arguments: list[str]) -> "LoadedSettings
 
 def check_grants_file(path: Path) -> None:
     """Raise a usage error if the grants file given by --grants has a problem."""
-    from garbagetruck.cluster.node.preflight import check_grants
-
     for found in check_grants(path):
         raise typer.BadParameter(f"--grants {found.problem}")
 
 
 def _parse_setting_flags(arguments: list[str]) -> dict[str, str]:
     """Parse flags such as `--raft-heartbeat 50ms`, also with `=`, and return their values by setting key."""
-    from garbagetruck.cluster.config.loading import list_settings
-
     keys = {leaf.flag: leaf.key for leaf in list_settings()}
     flags: dict[str, str] = {}
     rest = iter(arguments)
@@ -241,8 +233,6 @@ def _issue_certificates(
     folder: Path, cluster_id: str, *, nodes: list[str], apis: list[str], clients: list[str], days: int
 ) -> Iterator[tuple[str, ...]]:
     """Create each certificate and its key, and yield the configuration lines that refer to these files."""
-    from garbagetruck.cluster.access import issuing
-
     now = dt.datetime.now(dt.UTC)
     for name in dict.fromkeys(nodes):
         authority = issuing.ensure_authority(folder, "ca", cluster_id, now)
@@ -304,8 +294,6 @@ def renew_certificates(
             f"{folder} holds no certificate; set --dir to the folder that `garbagetruck tls init` wrote", Exit.NOT_FOUND
         )
     with _exit_on_certificate_error():
-        from garbagetruck.cluster.access import issuing
-
         for name in (each.removesuffix(".pem") for each in names):
             until = issuing.renew(folder, name, now=dt.datetime.now(dt.UTC), days=days)
             print_data(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
@@ -315,9 +303,7 @@ def ensure_certificates(folder: Path, clients: list[str]) -> None:
     """Create any certificates that `garbagetruck up --tls` needs and that are missing from the folder."""
     _check_certificate_names(clients)
     with _exit_on_certificate_error():
-        from garbagetruck.cluster.access.issuing import ensure_loopback_certificates
-
-        ensure_loopback_certificates(folder, clients)
+        issuing.ensure_loopback_certificates(folder, clients)
 
 
 def _check_certificate_names(names: Iterable[str]) -> None:

@@ -16,6 +16,7 @@ from garbagetruck.cli.output.render import Column, Fields, print_data, print_lis
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import GarbageTruckError, Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
+lazy from garbagetruck.cli.commands.handler_sql import print_migration
 
 app = typer.Typer(
     name="handler",
@@ -183,8 +184,6 @@ def print_sql(
     Put it into a migration of your application. It grants rights to the user in the handler's `dsn`. This command
     connects neither to the cluster nor to the database.
     """
-    from garbagetruck.cli.commands.handler_sql import print_migration
-
     print_migration(handler, config, remove=remove)
 
 

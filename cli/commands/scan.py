@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TimeElapsedColumn
 
 from garbagetruck.base.files import open_replacement_file, path_is_file, path_is_link
 from garbagetruck.base.hosts import HostError
@@ -285,9 +287,6 @@ def _progress_bar(title: str) -> Iterator[Advance]:
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TimeElapsedColumn
-
     columns = ("{task.description}", BarColumn(), "{task.completed:,.0f}", TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         yield partial(bar.advance, bar.add_task(title, total=None))

@@ -17,6 +17,11 @@ from garbagetruck.cli.commands.config import (
     load_settings_or_exit,
 )
 from garbagetruck.cli.output.render import fail
+lazy from garbagetruck.cluster.config.tables import MEMBERS_MAX
+lazy from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
+lazy from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
+lazy from garbagetruck.cluster.local.supervisor import up
+lazy from garbagetruck.cluster.node.lifecycle import serve as run_node
 
 app = typer.Typer()
 
@@ -55,9 +60,7 @@ def serve(
     if init_only and not (bootstrap or join):
         raise typer.BadParameter("--init-only goes with --bootstrap or --join")
     loaded = load_settings_or_exit(config, context.args)
-    from garbagetruck.cluster.node.lifecycle import serve as run
-
-    raise typer.Exit(run(loaded, bootstrap=bootstrap, join=join, init_only=init_only, environ=os.environ))
+    raise typer.Exit(run_node(loaded, bootstrap=bootstrap, join=join, init_only=init_only, environ=os.environ))
 
 
 # -- up ----------------------------------------------------------------------------------------------------------------
@@ -152,9 +155,6 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
     It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and
     `host` for files on a worker's disk.
     """
-    from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
-    from garbagetruck.cluster.local.supervisor import up as run
-
     for root in map(str, file_root or ()):
         if is_list_of_folders(root):
             raise typer.BadParameter(format_list_error(root, "repeat it for each folder"), param_hint="--file-root")
@@ -177,13 +177,10 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
         check_grants_file(grants)
     if options.tls:
         ensure_certificates(data_dir / TLS_FOLDER, tls_client or [])
-    raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
+    raise typer.Exit(up(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
 
 
 def _find_free_base_port(nodes: int) -> int:
-    from garbagetruck.cluster.config.tables import MEMBERS_MAX
-    from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
-
     try:
         return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # an invalid --nodes is rejected later
     except NoFreePorts as error:

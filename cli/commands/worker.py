@@ -19,8 +19,10 @@ from garbagetruck.cli.output.render import fail, print_note, print_stream_record
 from garbagetruck.cli.processes.worker_command import find_program
 from garbagetruck.cli.processes.worker_running import RunningWorker, open_root
 from garbagetruck.client import Task
-from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
+from garbagetruck.client.worker.protocol import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
 from garbagetruck.v1 import worker_pb2
+lazy from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
+lazy from garbagetruck.cluster.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
 
 app = typer.Typer()
 
@@ -159,8 +161,6 @@ def _check_trash_duration(trash_ms: int, *, has_command: bool) -> None:
             " to use a trash, leave COMMAND out, so that the worker removes the files itself"
         )
         raise typer.BadParameter(problem, param_hint="--trash")
-    from garbagetruck.cluster.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
-
     if not TRASH_MS_MIN <= trash_ms <= TRASH_MS_MAX:
         bounds = f"{format_duration(TRASH_MS_MIN)} to {format_duration(TRASH_MS_MAX)}"
         raise typer.BadParameter(f"is out of bounds; write a duration from {bounds}", param_hint="--trash")
@@ -171,8 +171,6 @@ def _check_free_space_min(written: str, *, has_trash: bool) -> None:
         raise typer.BadParameter(
             "only applies to a trash; add --trash, or leave this flag out", param_hint="--free-space-min"
         )
-    from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
-
     try:
         parse_free_space_minimum(written)
     except ValueError as error:

@@ -14,6 +14,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 import typer
+lazy import yaml  # its import takes a tenth of a short command's run time
+lazy from rich.cells import cell_len
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.printing import printable
@@ -192,8 +194,6 @@ def format_local_time(moment: str | None) -> str:
 def _display_width(cell: str) -> int:
     if cell.isascii():
         return len(cell)
-    from rich.cells import cell_len
-
     return cell_len(cell)
 
 
@@ -219,8 +219,6 @@ def _print_json_or_yaml(output: Output, value: object) -> None:
         print_data(json.dumps(value, ensure_ascii=False))
     else:
         plain = json.loads(json.dumps(value))
-        import yaml  # imported late, because the import takes a tenth of a short command's run time
-
         print_data(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True).removesuffix("\n"))
 
 

@@ -112,11 +112,8 @@ class Holding:
             self.asked = asked
             raise answer
         self.lease = answer
-        if reason := recovery.describe_generation_mismatch(request.generation, answer.generation):
-            self.mark_lost(reason)
-        else:
-            what = "had expired" if request.existing else "was lost in a restore"
-            print_note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
+        what = "had expired" if request.existing else "was lost in a restore"
+        print_note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
 
     def _mark_permanently_lost_and_raise(self, reason: str, error: GarbageTruckError) -> NoReturn:
         self._ended = True

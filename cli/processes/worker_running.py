@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from garbagetruck.base.files import path_exists
 from garbagetruck.base.hosts import HostError
@@ -24,9 +23,10 @@ from garbagetruck.cli.output.render import fail, print_note
 from garbagetruck.cli.processes.worker_command import CommandCleaner
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.file.worker_root import HostRoot
+lazy from garbagetruck.cli.processes.worker_files import LeftoverTrash, make_root_checker, start_file_cleaner
+lazy from garbagetruck.cluster.handlers.file.roots import NO_LOCKS
+lazy from garbagetruck.cluster.handlers.file.worker_root import HostRoot
+lazy from garbagetruck.cluster.node.systemd import Notifier
 
 ROOT_CHECK_S = 1.0
 ARGUMENTS = {"handler": "NAME", "host": "--root"}
@@ -35,10 +35,7 @@ ARGUMENTS = {"handler": "NAME", "host": "--root"}
 Check = Callable[[], Awaitable[HostError | None]]
 
 
-def open_root(folder: str, handler: str) -> "HostRoot":
-    from garbagetruck.cluster.handlers.file.roots import NO_LOCKS
-    from garbagetruck.cluster.handlers.file.worker_root import HostRoot
-
+def open_root(folder: str, handler: str) -> HostRoot:
     if not IS_LINUX:
         fail(NEEDS_LINUX)
     try:  # a missing folder is reported by `root.open` below, with a better message
@@ -62,7 +59,7 @@ class RunningWorker:
 
     name: str
     argv: Sequence[str]
-    root: "HostRoot | None"
+    root: "HostRoot | None"  # without the quotes, `dataclass` would import it
     concurrency: int
     on_answer: Callable[[Task], None]
     trash_ms: int
@@ -125,12 +122,6 @@ class RunningWorker:
         if self.root is None:
             await work(partial(self._clean_and_report, None, command.clean))
             return
-        from garbagetruck.cli.processes.worker_files import (
-            LeftoverTrash,
-            make_root_checker,
-            start_file_cleaner,
-        )
-
         clean = partial(self._clean_and_report, make_root_checker(self.root))
         if self.argv:
             leftovers = LeftoverTrash(self.root, command.clean)
@@ -151,8 +142,6 @@ class RunningWorker:
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         print_note(f"ready: the cluster has accepted this worker for {self.name}{where}")
         if self.root is not None:
-            from garbagetruck.cluster.node.systemd import Notifier
-
             Notifier(os.environ).send("READY=1")
 
     async def _inspect_target_and_report(

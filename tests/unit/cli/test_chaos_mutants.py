@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 import pytest
 from typer.testing import CliRunner
 
-from garbagetruck.chaos.mutants import run as running
 from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.run import Judged
 from garbagetruck.chaos.mutants.table import MUTANTS
@@ -38,7 +37,7 @@ class FakeBench:
 
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> type[FakeBench]:
-    monkeypatch.setattr(running, "ProcessPool", FakeBench)
+    monkeypatch.setattr(chaos, "ProcessPool", FakeBench)
     monkeypatch.setattr(FakeBench, "broken", None)
     monkeypatch.setattr(FakeBench, "fates", ())
     return FakeBench
