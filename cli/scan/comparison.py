@@ -378,8 +378,9 @@ class Comparison:
         Files may have been uploaded, rewritten or deleted since the store was listed.
         """
         inventory = self.inventory
-        suspects = iter([*(key for key, _ in inventory.unexplained_things()), *inventory.unmatched])
-        for some in batched(suspects, self.store.recheck_batch_max):
+        suspects = [*(key for key, _ in inventory.unexplained_things()), *inventory.unmatched]
+        size = min(self.store.recheck_batch_max, len(suspects) or 1)  # `batched` allocates a whole batch in advance
+        for some in batched(suspects, size):
             keys = {name: key for key in some if (name := self._key_to_store_name(key)) is not None}
             for name, modified_s in self.store.fetch_change_times(list(keys)):
                 if name in keys:
