@@ -136,7 +136,7 @@ def test_file_beyond_a_limit_is_refused(config: Path, value: str) -> None:
     config.write_text(f"x = {value}\n{config.read_text()}")
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config)])
     assert result.exit_code == 1
-    assert "n1.toml: has " in result.stderr
+    assert re.search(r"n1\.toml: (has a number|is nested)", result.stderr)
 
 
 @pytest.mark.parametrize(

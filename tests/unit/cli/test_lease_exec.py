@@ -15,6 +15,7 @@ from garbagetruck.client import Lease, LeaseState, LeaseSummary, Lost
 from garbagetruck.client.errors import (
     GarbageTruckError,
     LeaseEnded,
+    QuotaExceeded,
     ResourceBeingCleaned,
     ResourceHasOtherHolders,
     Unavailable,
@@ -51,6 +52,9 @@ class Cluster:
 
     async def acquire(self) -> Lease:
         return self.lease
+
+    async def session(self, **_):
+        raise QuotaExceeded("there is no room for a second lease")
 
     async def renew(self, lease_id: str, *, timeout: float) -> float:
         assert (lease_id, timeout > 0) == ("lease-1", True)
