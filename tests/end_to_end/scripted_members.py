@@ -8,7 +8,7 @@ LEASE = {"ttlMs": 3_600_000, "holder": "tester"}
 
 def serve(node, members, **header):
     """Let the node list these members, and grant a lease whose id is its own address. The last member leads."""
-    header = {"cluster_id": "ours", "incarnation": 1, "node_id": node.address, **header}
+    header = {"cluster_id": "ours", "feature_level": 13, "incarnation": 1, "node_id": node.address, **header}
     header["leader_id"] = members[-1].address
     listed = [{"id": each.address, "api": each.address, "role": "MEMBER_ROLE_VOTER"} for each in members]
     node.answer("ListMembers", cluster_pb2.ListMembersResponse(header=header, members=listed))
