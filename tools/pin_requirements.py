@@ -2,8 +2,11 @@
 
 Usage: python tools/pin_requirements.py
 
-Each file holds exact versions, also of indirect dependencies, and no address of an index. All files are resolved
+Each file holds exact versions, also of indirect dependencies, and no address of an index. The files are resolved
 together, so that one environment can hold them all. A file leaves out what an earlier one pins.
+
+The tools of `make deploy-check` are resolved apart, so that they cannot hold back a library of the product or of its
+tests. They run with that library's pin, even if they ask for an older version.
 """
 
 import json
@@ -15,6 +18,7 @@ from itertools import chain
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+RESOLVED_APART = "tests/deploy/requirements.txt"
 MARKERS = {"uvloop": "; sys_platform != 'win32'"}
 """As in pyproject.toml. The pins are resolved for Linux, and hold nothing else that another system lacks."""
 
@@ -31,7 +35,7 @@ def wanted() -> dict[str, list[str]]:
         "deploy/requirements-build.txt": groups["build"],
         "tests/requirements.txt": groups["dev"],
         "cli/bench/requirements.txt": bench,
-        "tests/deploy/requirements.txt": groups["deploy"],
+        RESOLVED_APART: groups["deploy"],
     }
 
 
@@ -55,10 +59,10 @@ def lines_of(pins: dict[str, str]) -> str:
 
 def main() -> int:
     files = wanted()
-    together = resolve([*chain(*files.values())], {})
+    together = resolve([each for file_name in files if file_name != RESOLVED_APART for each in files[file_name]], {})
     known: dict[str, str] = {}
     for file_name, requirements in files.items():
-        pins = resolve(requirements, together)
+        pins = resolve(requirements, {} if file_name == RESOLVED_APART else together)
         added = {name: version for name, version in pins.items() if name not in known}
         header = "# Written by tools/pin_requirements.py from pyproject.toml: do not edit.\n"
         (ROOT / file_name).write_text(header + lines_of(added), encoding="utf-8")

@@ -17,11 +17,11 @@ jobs:
       image: python:3.15-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # pip clones this checkout
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2 # it installs Python, and the servers that the handlers clean
+      - uses: mamba-org/setup-micromamba@v3 # it installs Python, and the servers that the handlers clean
         with:
           init-shell: none
       - run: git config --system --add safe.directory '*'
