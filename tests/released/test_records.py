@@ -1,4 +1,4 @@
-"""What a release wrote opens whole, with the state digests that the release computed; and the last one's plug-in works."""
+"""What a release wrote opens whole, with the digests that the release computed. The last one's plug-in works."""
 
 import asyncio
 import gzip
