@@ -24,7 +24,7 @@ VERSIONS = {
     "postgres_version": r"measuring PostgreSQL ([\d.]+)",
 }
 """How the bench's notes name the programs that really ran."""
-RELEASE_COMMIT = "bae022cc"
+RELEASE_COMMIT = "6e869917"
 RELEASE = str(Path(sys.prefix, "releases", RELEASE_COMMIT))
 """Where make installs the checkout of the release that this one is compared with."""
 
