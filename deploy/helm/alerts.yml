@@ -134,15 +134,13 @@ groups:
           description: docs/operations/node-failures.md says what to do before you resume cleanups.
       # Five minutes are too long to wait for a turn, and an hour for anything else. A hold is somebody's decision.
       # The reason may change at every attempt, so it is no label of the alert: that would restart `for`.
-      # Here and in BrakeEngaged, the metrics after `or` count only for nodes before version 0.7.
       # Without `honor_labels`, as on OpenShift, our label `namespace` arrives as `exported_namespace`. The alert keeps
       # that label, too, because OpenShift overwrites the `namespace` of every alert.
       - alert: GarbageTruckOrphansNotReclaimed
         expr: >-
           max by (job, namespace, exported_namespace) (label_replace(
-            (garbagetruck_stuck_seconds or garbagetruck_overdue_seconds{reason!="hold"}) > 3600
-            or (garbagetruck_stuck_seconds{reason=~"due|sweep"} or garbagetruck_overdue_seconds{reason=~"due|sweep"})
-            > 300
+            garbagetruck_stuck_seconds > 3600
+            or garbagetruck_stuck_seconds{reason=~"due|sweep"} > 300
             and on (job, instance) garbagetruck_server_is_leader == 1,
             "namespace", "$1", "exported_namespace", "(.+)"
           ))
@@ -202,10 +200,7 @@ groups:
             The silence wait and then a brake keep what they held, up to their limits. Mend their network. If they are
             gone for good, `garbagetruck status` says how to go on (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
-        expr: >-
-          max by (job) (
-            garbagetruck_brakes_needing_operator or garbagetruck_brakes_engaged + garbagetruck_fleet_brake_engaged
-          ) > 0
+        expr: max by (job) (garbagetruck_brakes_needing_operator) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -421,7 +416,7 @@ groups:
           summary: "{{ $labels.job }} does not remember keeps: a job that is retried can get a kept thing deleted"
           description: >-
             Once every program that erases kept things uses `unkeep`, run
-            `garbagetruck namespace limits --keeps-mib-max 64` (docs/operations/upgrading.md). If you chose 0, remove
+            `garbagetruck namespace limits --keeps-mib-max 64` (docs/operations/namespaces.md). If you chose 0, remove
             this rule.
       - alert: GarbageTruckOrphansContainKeeps
         expr: max by (job) (garbagetruck_cleanups_containing_keeps) > 0
@@ -480,7 +475,7 @@ groups:
           summary: "{{ $labels.instance }} cannot use the files of its API certificate"
           description: "`garbagetruck status` names the error. Mend it before the node restarts."
       # A certificate must also be in the last quarter, sixth or tenth of its lifetime, as in cluster/access/expiry.py.
-      # Tokens, and nodes before version 0.7, report no lifetime, so only the days count for them.
+      # Tokens report no lifetime, so only the days count for them.
       - alert: GarbageTruckCredentialExpiresIn30Days
         expr: >-
           garbagetruck_credential_expiry_timestamp_seconds - time() < 30 * 86400

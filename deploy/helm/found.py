@@ -6,7 +6,7 @@ record has never voted.
 
 During a restore this container waits, so that no node runs, and the operator can run `snapshot restore` in it.
 
-It uses only the standard library and `serve`, so that it works with the image of any version.
+It uses only the standard library and `serve`, so that it also works with the image of the last release.
 """
 
 import json
@@ -155,7 +155,7 @@ def path_exists(path: Path) -> bool:
     """Whether the path exists. Unlike `Path.exists`, this raises, so that an unreadable volume is not called empty."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

@@ -9,7 +9,6 @@ from tests.architecture.checkout import ROOT
 from tests.programs import program
 
 DEPLOY = ROOT / "deploy"
-RELEASED_CHART = ROOT / "tests/deploy/released/afb48807"
 UNIT = DEPLOY / "systemd/garbagetruck.service"
 
 

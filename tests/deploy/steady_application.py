@@ -12,7 +12,7 @@ PATIENCE_S = 240
 ENDPOINTS = ",".join(f"truck-{number}.truck-members.apps.svc:7601" for number in range(3))
 
 
-def deployment(replicas, image, user, group):
+def deployment(replicas, image):
     container = {
         "name": "steady",
         "image": image,
@@ -25,7 +25,7 @@ def deployment(replicas, image, user, group):
         "volumeMounts": [{"name": "files", "mountPath": "/srv/uploads"}, {"name": "app", "mountPath": "/etc/secrets"}],
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
-    security = {"runAsUser": user, "runAsGroup": group, "runAsNonRoot": True}
+    security = {"runAsUser": 1000, "runAsGroup": 1000, "runAsNonRoot": True}
     pod = {
         "securityContext": security | {"seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [container],
@@ -75,10 +75,10 @@ class SteadyApplication:
 
 
 @contextmanager
-def steady_application(desk, replicas=1, *, image=IMAGE, user=1000, group=1000):
+def steady_application(desk, replicas=1, *, image=IMAGE):
     """It loses nothing while the block lasts, and its own files go afterwards. The grace is ten seconds."""
     desk.type("garbagetruck namespace set default --grace-min 10s --timeout 1m")
-    (desk.folder / "steady.json").write_text(json.dumps(deployment(replicas, image, user, group)))
+    (desk.folder / "steady.json").write_text(json.dumps(deployment(replicas, image)))
     desk.type("kubectl apply --filename steady.json")
     application = SteadyApplication(desk)
     application.until_working()

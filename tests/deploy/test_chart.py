@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster_fixtures.releases import NEWEST, code_of
 from tests.deploy.control_plane import ControlPlane
-from tests.deploy.files import DEPLOY, RELEASED_CHART, run
+from tests.deploy.files import DEPLOY, run
 from tests.programs import program
 from tests.support.waiting import until
 
@@ -184,10 +184,8 @@ def test_a_config_map_of_the_operator_stays(release):
     assert release.get("configmap/truck-client")["data"] == {"mine": "1"}
 
 
-@pytest.fixture(scope="module", params=["oldest", "newest"])
-def earlier_chart(request, tmp_path_factory):
-    if request.param == "oldest":
-        return RELEASED_CHART
+@pytest.fixture(scope="module")
+def released_chart(tmp_path_factory):
     return code_of(NEWEST, tmp_path_factory.mktemp("release")) / "deploy/helm"
 
 
@@ -211,16 +209,16 @@ def test_kubernetes_adds_nothing_that_counts_as_a_difference(release):
 
 
 @pytest.mark.parametrize("side", ["--server-side=false", "--server-side=true"])
-def test_sync_upgrades_an_earlier_chart(release, earlier_chart, side):
+def test_sync_upgrades_the_released_chart(release, released_chart, side):
     """Kubernetes refuses any change of a claim template."""
-    release.sync(side, f"--namespace={release.namespace}", chart=earlier_chart)
+    release.sync(side, f"--namespace={release.namespace}", chart=released_chart)
     before = release.get("statefulset/truck")["spec"]["volumeClaimTemplates"]
     release.sync(side)
     assert release.get("statefulset/truck")["spec"]["volumeClaimTemplates"] == before
 
 
-def test_helm_upgrades_an_earlier_chart_and_keeps_its_user(release, earlier_chart):
-    release.helm("install", "--set=found=true", chart=earlier_chart)
+def test_helm_upgrades_the_released_chart_and_keeps_its_user(release, released_chart):
+    release.helm("install", "--set=found=true", chart=released_chart)
     before = release.get("statefulset/truck")["spec"]["template"]["spec"]["securityContext"]
     release.helm("upgrade", "--reuse-values")
     assert release.get("statefulset/truck")["spec"]["template"]["spec"]["securityContext"] == before

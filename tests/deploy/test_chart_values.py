@@ -1,14 +1,13 @@
 """What the chart's values render."""
 
 import json
-import shutil
 import tomllib
 
 import pytest
 import yaml
 
 from garbagetruck.cluster.config.loading import load_settings
-from tests.deploy.files import DEPLOY, RELEASED_CHART, rendered, run
+from tests.deploy.files import DEPLOY, rendered, run
 from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
@@ -17,12 +16,12 @@ FILE_HANDLER = '[handlers.file]\\nroots = [\\n  \\"/a\\",\\n]\\n'
 LOG = '[log]\\nlevel = \\"info\\"\\n'
 
 
-def objects(values="", *flags, chart=DEPLOY / "helm"):
-    return rendered("truck", chart, "--values=-", "--set=image.repository=example", *flags, input=values)
+def objects(values="", *flags):
+    return rendered("truck", DEPLOY / "helm", "--values=-", "--set=image.repository=example", *flags, input=values)
 
 
-def template(values="", *flags, **options):
-    return objects(values, *flags, **options)["StatefulSet", "truck"]["spec"]["template"]
+def template(values="", *flags):
+    return objects(values, *flags)["StatefulSet", "truck"]["spec"]["template"]
 
 
 def pod(values=""):
@@ -48,16 +47,10 @@ def test_only_startup_settings_restart_pods():
     assert template(f'config: "{LOG}"\nconsoleHosts: [a]') != before
 
 
-def test_chart_renders_with_released_values(tmp_path):
-    """`helm upgrade --reuse-values` renders the new templates with the former chart's defaults."""
-    chart = shutil.copytree(DEPLOY / "helm", tmp_path / "chart")
-    shutil.copy(RELEASED_CHART / "values.yaml", chart)
-    assert objects(chart=chart) == objects()
-    assert template(chart=RELEASED_CHART)["spec"]["securityContext"] == pod()["securityContext"]
-
-
 def test_rollout_waits_for_address_caches():
     assert objects()["StatefulSet", "truck"]["spec"]["minReadySeconds"] == 35
+    with pytest.raises(AssertionError, match="minReadySeconds is missing"):
+        objects("minReadySeconds: null")
 
 
 @pytest.mark.parametrize(("written", "tag"), [("20270101", "20270101"), ("0", "0"), ('"1.10"', "1.10")])

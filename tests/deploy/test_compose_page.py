@@ -17,7 +17,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.sandbox, pytest.mark.timeout(1_800)]
 
 PAGE = "docs/operations/deploy/compose.md"
-RELEASED_PAGE = "tests/deploy/released/23adda1e/compose.md"
+BY_HAND = "tests/deploy/compose_by_hand.md"
 COMPOSE = ("docker", "compose", "--project-name=garbagetruck")
 ENDPOINTS = "localhost:7601,localhost:7602,localhost:7603"
 OTHER_SERVICE = """
@@ -154,17 +154,17 @@ def test_another_service_uses_the_cluster(sandbox, desk):
     assert f"{desk.inside}/uploads/gt" in output
 
 
-def test_hand_made_files_go_on_working(sandbox, desk):
-    """Today's compose.yaml and node.toml, with the commands of a release. The desk has no sudo."""
+def test_hand_made_files_work(sandbox, desk):
+    """The desk has no sudo."""
     founding = "Found the cluster, once"
-    desk.follow(RELEASED_PAGE, founding, part=slice(1), replace={"$ sudo chown -R 10001 secrets uploads\n": ""})
+    desk.follow(BY_HAND, founding, part=slice(1), replace={"$ sudo chown -R 10001 secrets uploads\n": ""})
     sandbox.run("chown", "-R", "10001", f"{desk.inside}/secrets", f"{desk.inside}/uploads")
     application = as_application(sandbox, desk, ".")
     with stopping_only(desk, "n1", "n2", "n3", "n3"):
-        desk.follow(RELEASED_PAGE, founding, part=slice(1, None))
+        desk.follow(BY_HAND, founding, part=slice(1, None))
         assert_session_program_runs(desk, application, "/srv/uploads")
         with changed_grace(desk), load(desk, application, "/srv/uploads"):
-            desk.follow(RELEASED_PAGE, "Restart or upgrade")
+            desk.follow(BY_HAND, "Restart or upgrade")
             with replacing(desk, "n3", among=3):
-                desk.follow(RELEASED_PAGE, "Replace a node")
-    assert desk.unread(RELEASED_PAGE) == set()
+                desk.follow(BY_HAND, "Replace a node")
+    assert desk.unread(BY_HAND) == set()

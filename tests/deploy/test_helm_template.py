@@ -149,7 +149,7 @@ def test_found_that_is_set_late_reaches_the_waiting_pods(kubernetes):
 
 
 def assert_replaces_a_node_without_the_record(desk):
-    """The chart of 0.2 kept no record. So the new pod cannot tell that a cluster exists, until that lets it in."""
+    """Without the record, the new pod cannot tell that a cluster exists, until that lets it in."""
     desk.type("kubectl delete configmap/truck-founders")
     desk.type("garbagetruck member remove truck-2 && kubectl delete pvc/data-truck-2 pod/truck-2")
     log = "kubectl logs truck-2 --container found || true"

@@ -103,22 +103,6 @@ def test_installs_beside_boto3_dbt_opentelemetry(source, opentelemetry, tmp_path
     shutil.rmtree(tmp_path / "new")
 
 
-def test_old_plug_in_must_install_without_deps(tmp_path):
-    install("a wheel", tmp_path)
-    # A local stand-in for the unrelated package. From here on, pip sees no index.
-    stand_in_wheel(tmp_path, "garbagetruck", "999", files={"garbagetruck/__init__.py": ""})
-    plug_in = stand_in_wheel(tmp_path, "plug-in", "1", requires="garbagetruck")
-    offline = f"export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS={tmp_path}\n"
-    page = "\n".join(command for block in blocks("docs/reference/earlier-versions.md") for command in block.commands)
-    safely, *repair = page.replace("./my-plug-in", str(plug_in)).splitlines()
-    works = "python -c 'from garbagetruck import connect' && garbagetruck version"
-
-    shell(f"{offline}{safely}\n{works}", tmp_path)
-    shell(f"{offline}pip install {plug_in}\nif {works}; then exit 1; fi", tmp_path)
-    shell(offline + "\n".join([*repair, works]), tmp_path)
-    assert "garbagetruck" not in versions(tmp_path / "new/bin/python")
-
-
 def test_go_and_java_stubs_generate(tmp_path):
     for name in ("protoc", "protoc-gen-go", "protoc-gen-go-grpc", "grpc_java_plugin"):
         program(name)

@@ -172,14 +172,3 @@ def test_pod_finds_fresh_volumes_and_a_database(sandbox, kubernetes, turn):
         answer = kubectl("exec", "trial-0", "--", "python", "-c", ASK_DATABASE, database.password, database.authority)
         assert answer == "garbagetruck\n"
     assert list(sandbox.path("/srv/volumes").iterdir()) == []
-
-
-def test_release_has_its_own_image_and_command(sandbox, kubernetes):
-    source, command = sandbox.build_release("5cb3d20d")
-    assert "version: 0.6.0" in sandbox.path(f"{source}/deploy/helm/Chart.yaml").read_text()
-    with sandbox.desk() as desk:
-        assert "0.6.0" in desk.type(f"{command} --version")
-        desk.type("kubectl get nodes")
-    image = f"{REGISTRY}/garbagetruck:0.6.0"
-    kubernetes.load(image)
-    assert image in kubernetes.on("k5", "ctr", "--namespace=k8s.io", "images", "list", "--quiet").split()

@@ -1,6 +1,3 @@
-{{- /* `helm upgrade --reuse-values` leaves out the defaults of values that the earlier chart lacked. So every template
-       must also work without the values that came after version 0.2. */}}
-
 {{- define "garbagetruck.labels" -}}
 app.kubernetes.io/name: garbagetruck
 app.kubernetes.io/instance: {{ quote .Release.Name }}
@@ -135,13 +132,10 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- .Values.clusterDomain }}
 {{- end }}
 
-{{- /* Helm removes a value that is null, so `podSecurityContext: null` looks like the reused values of version 0.2,
-       whose pods had user 10001. But those also lack `initialGraceMin`, which no upgrade has a reason to set. */}}
+{{- /* Helm removes a value that is null, so `podSecurityContext` may be missing. */}}
 {{- define "garbagetruck.podSecurityContext" -}}
 {{- $chosen := .Values.podSecurityContext }}
-{{- if not (or (hasKey .Values "podSecurityContext") (hasKey .Values "initialGraceMin")) }}
-{{- $chosen = dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001 "fsGroupChangePolicy" "OnRootMismatch" }}
-{{- else if not $chosen }}
+{{- if not $chosen }}
 {{- /* The platform may add an fsGroup. Without this policy, each start would open private folders to it. */}}
 {{- $chosen = dict "fsGroupChangePolicy" "OnRootMismatch" }}
 {{- end }}

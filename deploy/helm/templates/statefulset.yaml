@@ -98,7 +98,8 @@ spec:
   podManagementPolicy: Parallel
   # Without a partition, Kubernetes may create a deleted pod again with the values from before the upgrade.
   updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
-  minReadySeconds: {{ dig "minReadySeconds" 35 .Values.AsMap | int }}
+  {{- $noWait := "minReadySeconds is missing; do not set it to null, and pass your values file instead of --reuse-values" }}
+  minReadySeconds: {{ required $noWait .Values.minReadySeconds | int }}
   selector:
     matchLabels: {{- include "garbagetruck.labels" . | nindent 6 }}
   template:

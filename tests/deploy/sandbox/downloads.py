@@ -35,11 +35,6 @@ def python():
     return _conda("python", "--relocate-prefix=/usr/local", *PINS["conda"]["python"])
 
 
-def released_python():
-    """The same for the images of earlier releases."""
-    return _conda("released-python", "--relocate-prefix=/usr/local", *PINS["conda"]["released_python"])
-
-
 def programs():
     """A folder with Kubernetes, etcd, CoreDNS and Helm in `bin`."""
     return _conda("programs", *PINS["conda"]["programs"])

@@ -118,7 +118,7 @@ class Sandbox:
         return [*cgroups.joining(groups or self.groups), *nsenter]
 
     def start_docker(self):
-        fetched = (downloads.base(), downloads.python(), downloads.programs(), downloads.released_python())
+        fetched = (downloads.base(), downloads.python(), downloads.programs())
         self.run("bash", "/sandbox/install.sh", *(f"/downloads/{each.name}" for each in fetched))
         self.start("wheels", "python3", "-m", "http.server", "--directory=/srv/wheels", "14080")
         self.start("dockerd", "dockerd")

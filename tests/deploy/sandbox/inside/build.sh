@@ -12,5 +12,4 @@ docker build --file deploy/image/Dockerfile --tag "$image" --tag "registry.examp
 mkdir "$environment"
 docker run --rm --entrypoint tar "$image" --create --directory /opt/garbagetruck . |
     tar --extract --directory "$environment"
-ln --symbolic --force "/usr/local/bin/$(basename "$environment"/lib/python3.*)" "$environment/bin/python3"
 sed --in-place "1s|/opt/garbagetruck|$environment|" "$environment/bin/garbagetruck"

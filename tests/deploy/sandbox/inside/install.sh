@@ -1,11 +1,10 @@
 # shellcheck shell=bash
 # Installs the downloads on the workstation, and prepares the files of the base image in /srv/base.
-#   install.sh BASE_TAR PYTHON PROGRAMS RELEASED_PYTHON
+#   install.sh BASE_TAR PYTHON PROGRAMS
 set -euo pipefail
 
 ln --symbolic "$3" /opt/programs
-cp --recursive "$4"/{bin,lib} /usr/local/
-cp --recursive --remove-destination "$2"/{bin,lib} /usr/local/
+cp --recursive "$2"/{bin,lib} /usr/local/
 
 mkdir /srv/base /srv/wheels
 tar --extract --file "$1" --directory /srv/base --exclude './dev/*'

@@ -1,7 +1,0 @@
-apiVersion: v2
-name: garbagetruck
-description: Leases on external resources, replicated with Raft. See docs/deploy/helm.md.
-type: application
-version: 0.1.0
-appVersion: "0.1.0"
-kubeVersion: ">=1.29.0-0"

@@ -1,4 +1,0 @@
-{{- define "garbagetruck.labels" -}}
-app.kubernetes.io/name: garbagetruck
-app.kubernetes.io/instance: {{ .Release.Name }}
-{{- end }}
