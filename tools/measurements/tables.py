@@ -73,7 +73,7 @@ def azure(plan: Plan) -> Table:
         return what, rate, rate / taken.number("loop_per_s")
 
     return Table(
-        f"In `pytest -s -m long {path}`, {blobs:,} blobs go in each way in turn.",
+        f"In `AZURE_BLOBS={blobs} pytest -s -m long {path}`, {blobs:,} blobs go in each way in turn.",
         ("what", "deleted a second", "against the loop"),
         [
             line("a bare loop over `delete_blob`, without a cluster", "loop_per_s"),
@@ -467,7 +467,7 @@ def _console(plan: Plan) -> list[Line]:
         (
             f"the console searches {resources:,} resources",
             search.time("search_ms"),
-            f"`pytest -s -m long {of_search}`",
+            f"`SEARCHED_RESOURCES={resources} pytest -s -m long {of_search}`",
         ),
     ]
 
