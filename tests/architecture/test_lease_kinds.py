@@ -1,4 +1,4 @@
-"""Rules read a lease's kind. Only `base/kinds.py` infers one, for a lease that an older level or node recorded."""
+"""Rules read a lease's kind. Only `base/kinds.py` infers one, for a lease that an older level recorded."""
 
 import ast
 
@@ -37,7 +37,7 @@ def test_no_rule_reads_the_holder_of_tickets():
 
 
 def test_only_migration_infers_a_renewal_from_times():
-    migrating = {"cluster/machine/state/kinds.py", "client/records/translate.py"}
+    migrating = {"cluster/machine/state/kinds.py"}
     assert (
         modules_with("infer_older_lease_kind", lambda node: getattr(node, "id", "") == "infer_older_lease_kind")
         == migrating

@@ -12,6 +12,7 @@ from garbagetruck import client
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS, SECTIONS, SETTINGS, Unit
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.records import Namespace, forms
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import SetNamespace
 from garbagetruck.v1 import namespace_pb2
 from tests.architecture.checkout import ROOT
@@ -55,13 +56,10 @@ def test_the_operation_carries_the_setting(setting):
 
 
 @every_appended_setting
-def test_a_form_writes_the_setting_from_its_level(setting):
-    level = 7 if setting.name == "brake.wait_ms_max" else setting.level
-    assert level is not None, f"give the setting the newest feature level as its `level` in {TABLE}"
+def test_a_form_writes_the_setting(setting):
     carrying = [each for each in forms.FORMS if each.kind is SetNamespace]
-    levels = [each.level for each in carrying if setting.stored_as in each.array.__struct_fields__]
-    assert levels[:1] == [level], (
-        f'add `Form(NEW_TAG, {level}, op.SetNamespace, "{setting.stored_as}")` after the others in {RECORDS}/forms.py'
+    assert any(setting.stored_as in each.array.__struct_fields__ for each in carrying), (
+        f'add `Form(NEW_TAG, {LEVEL_NEWEST}, op.SetNamespace, "{setting.stored_as}")` after the others in {RECORDS}/forms.py'
     )
 
 

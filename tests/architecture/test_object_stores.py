@@ -24,7 +24,7 @@ SCHEMES = "|".join(each.scheme for each in OBJECT_STORES)
 SPELLING = re.compile(rf"(?<![\w-])(?:{SCHEMES}):(?:/|$)")
 SENTENCE = re.compile(r"[A-Za-z]{2,},? [A-Za-z]+")
 """Two words show that a text is for people, and so may have a URL as an example."""
-ROW_NAMES = {"BUCKET_SCHEME", "ANY_BUCKET", *(each.kind.upper() for each in OBJECT_STORES)}
+ROW_NAMES = {each.kind.upper() for each in OBJECT_STORES}
 TEXTS = [
     "s3://b/k",
     "az://c/a/b/",
@@ -95,7 +95,6 @@ def test_no_script_decides_by_a_spelling():
         'target.startswith("az:")',
         'url = f"az://{container}"',
         're.compile(r"(?:.*/)?(s3://.*)")',
-        "from garbagetruck.base.roots import BUCKET_SCHEME",
         "from garbagetruck.base.object_stores import S3",
         "object_stores.AZURE",
     ],

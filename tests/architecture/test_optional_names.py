@@ -14,7 +14,6 @@ WITH_A_FALLBACK = {
         "os.sched_setscheduler",
     },
     "cluster/raft/disk.py": {"os.RWF_DSYNC", "os.pwritev"},
-    "garbagetruck/base/reading.py": {"os.memfd_create"},
 }
 
 
