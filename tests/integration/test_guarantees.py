@@ -149,9 +149,6 @@ TRIED_BY = {
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
     ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
     ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
-    ("A new cluster begins", "An upgraded cluster may", "`garbagetruck status` warns you whenever"): (
-        "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
-    ),
     ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
         "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
     ),
