@@ -11,10 +11,11 @@ import msgspec
 
 from garbagetruck.base.object_stores import OBJECT_STORES, ObjectStore
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.handlers.erasing import TraceFinder, Traces
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     NOT_OBSERVED,

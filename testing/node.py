@@ -53,7 +53,6 @@ SETTINGS = {
     "raft.connection_timeout": "60s",
     "cleanup.slots": "1000",
 }
-START_POLL_S = 0.001
 
 
 class TestNode(Node):
@@ -131,14 +130,12 @@ class TestNode(Node):
         )
 
     async def begin(self, base_folder: str) -> None:
-        """Start the node, and return once it serves with every feature enabled, as a long-running cluster does."""
+        """Start the node, and return once it serves."""
         for each in filter(None, (str(self.root), base_folder)):
             self._folders.add_root(Path(each))
         await self.start()
         await self.become_ready()
         await self.core.queue.submit((SetFleetBrake(0, "", "", FleetSettings()),), timeout_s=60)
-        while self.machine.level_used < self.machine.level:  # noqa: ASYNC110 - the leader raises the level itself
-            await asyncio.sleep(START_POLL_S)
         await self.set_api_port_open(is_open=True)
 
     @override

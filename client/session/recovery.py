@@ -254,20 +254,6 @@ async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest,
     return False
 
 
-def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
-    """Return the reason why a newly granted lease cannot replace the old one, or "" if it can.
-
-    The node must have confirmed `asked_generation`. Otherwise the new lease may be on a newer resource of the same
-    name.
-    """
-    if asked_generation in {0, generation}:
-        return ""
-    return (
-        "the lease expired, and the node's version is too old to confirm that the resource was not deleted in the "
-        "meantime"
-    )
-
-
 def choose_retry_request_or_loss_reason(
     asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool
 ) -> LeaseRequest | str:

@@ -60,7 +60,6 @@ CUT_SHORT = (
     "its streams keep ending, which the cluster may mistake for the program's exit; remove any proxy timeout on "
     "AttachSession"
 )
-TOO_OLD = "the cluster does not wait for silent holders"
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
 NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"
 

@@ -12,7 +12,6 @@ import tomlkit
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.programs import program
@@ -58,7 +57,6 @@ class Node:
             [*NODE, self.config, *flags], self.folder / "log", os.environ | variables, start_new_session=True
         ):
             with self.client() as truck:
-                until(lambda: truck.status().feature_level == LEVEL_NEWEST)
                 truck.cleanups.set_fleet_brake(enabled=False)
                 at_once = CleanupSettings(grace_ms_min=0, silence_wait_ms=0)
                 for name in ("default", "other"):

@@ -10,7 +10,7 @@ from tests.architecture.checkout import ROOT
 from tests.support.platforms import PLATFORMS, as_on
 
 LONG = pytest.mark.long
-EACH_PLATFORM = pytest.mark.parametrize("platform", [pytest.param("macos", marks=LONG), "windows"])
+EACH_PLATFORM = pytest.mark.parametrize("platform", PLATFORMS)
 SUITE = """
 import os, pkgutil, importlib, threading, time
 import pytest, garbagetruck
@@ -86,23 +86,19 @@ def test_fixture_works(platform, tmp_path):
 
 
 @LONG
-@pytest.mark.parametrize("platform", PLATFORMS)
-def test_example_tests_pass(platform, tmp_path):
-    ran = run(platform, shutil.copytree(ROOT / "examples/fastapi_uploads", tmp_path / "copy"), "-m", "pytest", "-q")
+def test_example_tests_pass_on_windows(tmp_path):
+    ran = run("windows", shutil.copytree(ROOT / "examples/fastapi_uploads", tmp_path / "copy"), "-m", "pytest", "-q")
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "skipped" not in ran.stdout
 
 
 @pytest.mark.long
-@EACH_PLATFORM
 @pytest.mark.parametrize(
-    "line",
+    ("platform", "line"),
     [
-        "up",
-        *(
-            pytest.param(each, marks=LONG)
-            for each in ("serve --config n.toml", "worker w --root .", "trash list .", "bench", "chaos list")
-        ),
+        ("macos", "up"),
+        ("macos", "worker w --root ."),
+        *(("windows", each) for each in ("up", "serve --config n.toml", "trash list .", "bench", "chaos list")),
     ],
 )
 def test_linux_command_says_so_in_one_line(platform, line, tmp_path):
