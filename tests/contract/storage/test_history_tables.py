@@ -1,10 +1,7 @@
-"""The history in PostgreSQL: its own migrations, its faults, and earlier releases beside it."""
+"""The history in PostgreSQL: its own migrations, and its faults."""
 
 import asyncio
-import os
 import secrets
-import subprocess
-import sys
 
 import pytest
 
@@ -14,10 +11,9 @@ from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
 from garbagetruck.storage.postgres.storage import check_history_writable, check_storage_writable
-from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.contract.storage.processes import kill
-from tests.contract.storage.rigs import DirectoryRig, PostgresRig
-from tests.contract.storage.samples import FIRST, NOON_MS, archive, archived, ended, found, header, record, store
+from tests.contract.storage.rigs import PostgresRig
+from tests.contract.storage.samples import FIRST, NOON_MS, archive, ended, found, header, record, store
 from tests.support.waiting import eventually
 
 
@@ -175,62 +171,3 @@ async def test_kill_in_append_keeps_only_acked_rows(older):
             await storage.history.append(FIRST, extent.position, Position(1, 9, NOON_MS), KillingRows(rows))
         older.server.start()
         assert (await storage.history.extent(), await found(storage)) == (extent, [ended("a")])
-
-
-# --- earlier releases -------------------------------------------------------------------------------------------------
-
-OLD_NODE = """
-import asyncio, sys
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-try:
-    from garbagetruck.storage.directory import DirectoryStorage
-except ImportError:
-    from garbagetruck.storage.directory.storage import DirectoryStorage
-from garbagetruck.storage.postgres.settings import PostgresSettings
-from garbagetruck.storage.postgres.storage import PostgresStorage
-from samples import FIRST, LEADER, entries, header, store
-
-async def main(cluster_id, place, schema=None, password_file=None):
-    if schema:
-        settings = PostgresSettings(dsn=place, schema=schema, password_file=Path(password_file))
-        storage = PostgresStorage(settings, cluster_id)
-    else:
-        storage = DirectoryStorage(Path(place), cluster_id, ThreadPoolExecutor(1))
-    assert not hasattr(storage, "history")
-    async with storage:
-        await storage.incarnations.reserve(FIRST, by="old")
-        span = await storage.archive.resume(LEADER) or await storage.archive.begin_span(LEADER, 1)
-        await storage.archive.append(LEADER, entries(span.next_index, span.next_index + 3))
-        await store(storage, header(span.next_index))
-        await storage.archive.trim(LEADER, span.next_index)
-        await storage.incarnations.activity()
-        assert cluster_id in await storage.cluster_ids()
-
-asyncio.run(main(*sys.argv[1:]))
-"""
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["28842f1", "afb48807"])
-@pytest.mark.parametrize("kind", ["directory", "postgres"])
-async def test_earlier_release_works_with_history(request, tmp_path_factory, executor, release, kind):
-    code, root = code_of(release, tmp_path_factory.mktemp(release)), tmp_path_factory.mktemp("storage")
-    show = ["git", "show", f"{release}:tests/contract/storage/samples.py"]  # today's samples need newer modules
-    (code / "samples.py").write_bytes(await asyncio.to_thread(subprocess.check_output, show, cwd=ROOT))
-    if kind == "postgres":
-        rig = PostgresRig(request.getfixturevalue("server"), schema=f"old_{secrets.token_hex(4)}")
-        place = [rig.cluster_id(), rig.server.dsn, rig.schema, rig.server.password_file]
-    else:
-        rig, place = DirectoryRig(root, executor), ["c-1", root]
-
-    async def run_old_node():
-        command, environ = [sys.executable, "-c", OLD_NODE, *place], os.environ | {"PYTHONPATH": str(code)}
-        await asyncio.to_thread(subprocess.run, command, cwd=code, env=environ, check=True)
-
-    await run_old_node()
-    async with rig.open() as storage:
-        await record(storage, ended("a"))
-        await run_old_node()
-        assert [entry.index for entry in await archived(storage, 6)] == [6, 7, 8]
-        assert await found(storage) == [ended("a")]

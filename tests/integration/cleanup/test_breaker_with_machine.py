@@ -13,11 +13,9 @@ from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettin
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.records import CleanupSpec, EventType, ResourceState
-from garbagetruck.cluster.machine.records.operations import RegisterMember
-from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
-from tests.support.machine_driver import AT_ONCE, MEMBER, MachineDriver, accepted
+from tests.support.machine_driver import AT_ONCE, MachineDriver
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
@@ -64,7 +62,6 @@ def backlog() -> MachineLedger:
     driver = MachineDriver().begin(
         cleanup=replace(AT_ONCE, attempts_max=3, retry_delay_ms_min=100, retry_delay_ms_max=100)
     )
-    accepted(driver.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
     for number in range(CLEANUPS):
         spec = CleanupSpec("svc", (("name", f"r{number}"),), f"probe:/r{number}")
         driver.release(driver.lease(f"r{number}", cleanup=spec).id)

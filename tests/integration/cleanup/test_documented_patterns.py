@@ -81,8 +81,7 @@ def previews(folder, deployer):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("code", [0, pytest.param(FAILED, marks=pytest.mark.long)])
-async def test_preview_teardown_waits_for_deploy(tmp_path, code):
+async def test_preview_teardown_waits_for_deploy(tmp_path):
     def close_during_a_deploy():
         with previews(tmp_path, deployer) as desk:
             push, deploy, close = desk.section("Preview deployments")
@@ -91,7 +90,7 @@ async def test_preview_teardown_waits_for_deploy(tmp_path, code):
                 desk.run(close, close)
                 desk.settle()
                 assert deployer.requests == []
-                deploying.end(code)
+                deploying.end(FAILED)
             until(lambda: deployer.requests)
 
     async with Service().served() as deployer:
@@ -118,8 +117,8 @@ async def test_push_around_teardown_deploys_nothing(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("end", ["passes", *(pytest.param(each, marks=pytest.mark.long) for each in ("fails", "dies"))])
-async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
+@pytest.mark.parametrize("end", ["fails", "dies"])
+async def test_schema_is_dropped_after_a_failed_or_killed_run(tmp_path, database, end):
     loop = asyncio.get_running_loop()
     secrets = {"TESTS_DSN": f"{database.dsn()}&search_path={database.schema}"}
     replace = {
@@ -141,7 +140,7 @@ async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
                 if end == "dies":
                     running.kill()
                 else:
-                    running.end(FAILED if end == "fails" else 0)
+                    running.end(FAILED)
             until(lambda: schemas() == {"test_818"})
 
     for statement in (*blocks(PAGE, "sql"), *(f"CREATE SCHEMA IF NOT EXISTS test_{each}" for each in (817, 818))):

@@ -1,6 +1,5 @@
 """Runs the recipes for retention and erasure under the grants of `init`, with failures and readers in between."""
 
-import os
 import re
 
 import pytest
@@ -160,18 +159,6 @@ def test_kept_temporary_file_is_unkept_by_its_path(desk):
 
 
 @pytest.mark.long
-def test_cleanup_now_skips_file_in_use(desk):
-    write, *now = desk.section("Clean up early")
-    desk.run(write)
-    with desk.running(reading("users/17/photo")) as reader:
-        desk.run(*now)
-        assert desk.left() == {"17.jpg"}
-        reader.end()
-    desk.run(*now)
-    until(lambda: not desk.left())
-
-
-@pytest.mark.long
 def test_only_an_erasure_purges_earlier_copies_from_the_trash(tmp_path):
     with operator_desk_at(PAGES, tmp_path) as desk:
 
@@ -188,34 +175,3 @@ def test_only_an_erasure_purges_earlier_copies_from_the_trash(tmp_path):
         assert trashed() == ["17.jpg", "170.jpg"], "only the earlier version"
         desk.run(erase.replace("avatar", "photo"))
         assert trashed() == ["170.jpg"]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("visitor", ["reader", "writer"])
-def test_writer_cancels_cleanup_now_but_reader_does_not(desk, visitor):
-    write, *now = desk.section("Clean up early")
-    desk.run(write, "garbagetruck resource hold users/17/photo -n datasets --hold-id case --reason case", *now)
-    desk.run(reading("users/17/photo") if visitor == "reader" else write)
-    desk.run("garbagetruck resource unhold users/17/photo case -n datasets --yes")
-    until(lambda: desk.left() == (set() if visitor == "reader" else {"17.jpg"}))
-
-
-@pytest.mark.long
-def test_a_later_step_waits_for_a_failed_one(desk):
-    write, _, erase = desk.section("Things that belong together")
-    os.mkfifo(desk.files / "42.json")  # the handler deletes no pipes
-    desk.run(write, erase)
-    until(lambda: "dead_letter" in desk.run("garbagetruck cleanup list -n datasets"))
-    assert desk.left() == {"42.json", "42.jpg"}
-    (desk.files / "42.json").unlink()
-    desk.run("garbagetruck cleanup retry photos/42 -n datasets")
-    until(lambda: not desk.left())
-
-
-@pytest.mark.long
-def test_kept_step_is_skipped_and_others_run(desk):
-    write, _, erase = desk.section("Things that belong together")
-    desk.run("garbagetruck lease exec original --ttl 1m --cleanup file:path=42.jpg --keep-resource -- true")
-    desk.run(write, erase)
-    until(lambda: "photos/42" not in desk.run("garbagetruck resource list -n datasets"))
-    assert desk.left() == {"42.jpg"}

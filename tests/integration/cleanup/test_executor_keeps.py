@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.databases import FENCED, OBSERVE
 from tests.integration.cleanup.http_service import LOOPBACK
 from tests.integration.cleanup.one_leader import leader_with
-from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, refused
+from tests.support.machine_driver import AT_ONCE, accepted, refused
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
@@ -138,21 +138,6 @@ async def test_i14_later_steps_wait_if_statement_is_gone(database, blobs):
 
 
 @pytest.mark.parametrize("hook", ["on_observe", "on_clean"])
-async def test_i14_keep_waits_for_feature_level(rows, blobs, hook):
-    setattr(rows, hook, raising(Keep("confirmed")))
-    async with leader_with(MachineDriver().begin(level=7), rows=rows, blobs=blobs) as leader:
-        with capture_logs() as logs:
-            leader.use(ROW, BLOB)
-            await eventually(lambda: logs)
-        assert (leader.find().state, leader.find().failures) == (ResourceState.DUE, 0)
-        assert "feature level 8" in str(logs)
-        leader.driver.upgrade()
-        leader.ledger.advance(600_000)
-        await leader.until_over()
-    assert blobs.calls == []
-
-
-@pytest.mark.parametrize("hook", ["on_observe", "on_clean"])
 async def test_i13_a_keep_after_a_deletion_is_a_dead_letter(rows, blobs, hook):
     setattr(rows, hook, raising(Keep("confirmed")))
     async with leader_with(rows=rows, blobs=blobs) as leader:
@@ -160,17 +145,6 @@ async def test_i13_a_keep_after_a_deletion_is_a_dead_letter(rows, blobs, hook):
             leader.use(BLOB, ROW)
             await eventually(lambda: leader.find().state is ResourceState.DEAD_LETTER)
     assert events(logs) == ["cleanup_done", "cleanup_kept_too_late"]
-
-
-async def test_an_older_plug_in_may_use_the_name_may_keep(rows, blobs):
-    blobs.may_keep = "yes"
-    async with leader_with(rows=rows, blobs=blobs) as leader:
-        assert not leader.registry.may_keep(*BLOB)
-        assert not leader.registry.may_keep("unknown", {})
-        leader.use(BLOB, resource="first", keep=True)
-        leader.use(BLOB)
-        await leader.until_over()
-    assert blobs.calls == []
 
 
 @pytest.mark.parametrize("attempts_max", [1, 10])

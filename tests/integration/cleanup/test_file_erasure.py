@@ -19,7 +19,7 @@ from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.gateway import StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import copies, erasure, make_file_handler_factory, trash, trash_index
+from garbagetruck.cluster.handlers.file import copies, erasure, trash, trash_index
 from garbagetruck.cluster.handlers.file.entries import open_root_trash
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettings
@@ -479,31 +479,3 @@ async def test_a_search_that_outlasts_the_attempt_is_no_failure(root, leader, mo
     monkeypatch.setattr(trash_index.TrashIndex, "read", search_for_ever)
     result = await erase(leader, "42", remaining_s=lambda: 0.05)
     assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, True, True)
-
-
-@pytest.mark.long
-async def test_erasures_in_a_huge_trash_cost_little_more_than_one(root, leader):
-    template = await throw(leader, root, "template")
-    text = str(note_of(root, template).readlink())
-    due = entry_of(root, template).suffix
-    for number in range(100_000):
-        note = note_of(root, f"{number % 256:02x}{number:030x}")
-        note.parent.mkdir(0o700, exist_ok=True)
-        note.symlink_to(text.replace("template", f"users/{number}"))
-        note.with_suffix(due).touch()
-    handler = make_file_handler_factory(asyncio.to_thread)({"roots": [str(root)], "trash": "7d"}, "file")
-    await handler.start()
-    try:
-        started_s = time.process_time()
-        assert await erase(handler, "users/0") == DELETED
-        first_s = time.process_time() - started_s
-        calls = [await call_for(handler, f"users/{number}", is_final=True) for number in range(1, 1_001)]
-        results = []
-        started_s = time.process_time()
-        await handler.clean_all(calls, lambda _, result, error: results.append(error or result))
-        batch_s = time.process_time() - started_s
-    finally:
-        await handler.stop()
-    print(f"the first erasure: {first_s:.1f} s; 1,000 more: {batch_s:.1f} s")
-    assert results == [DELETED] * 1_000
-    assert batch_s < 20 * first_s

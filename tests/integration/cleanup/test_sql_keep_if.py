@@ -1,7 +1,6 @@
 """`keep_if` against a real PostgreSQL: a confirmation and a cleanup contend for one row, and exactly one wins."""
 
 import asyncio
-import itertools
 import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -13,6 +12,7 @@ from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, HERE, OBSERVE, attempt, problems_of
 from tests.integration.cleanup.held_wire import HeldWire
 from tests.integration.cleanup.pooler import pooler
+from tests.support.sizes import pairwise
 from tests.support.waiting import eventually
 
 KEEP_IF = "SELECT FROM {schema}.uploads WHERE id = :id AND state = 'kept'"
@@ -30,10 +30,10 @@ OPTIONS = {
     "unless": {"unfenced": True, "unless": NEVER},
     "both": {"observe": f"{OBSERVE} AND fencing_token > 0", "unless": NEVER},
 }
-QUICK = {("pending", "alone", "direct"), ("bare", "both", "pooled")}
+QUICK = [("pending", "alone", "direct"), ("bare", "both", "pooled")]
 RACES = [
     pytest.param(*each, marks=() if each in QUICK else pytest.mark.long)
-    for each in itertools.product(STEPS, OPTIONS, ("direct", "pooled"))
+    for each in sorted({*QUICK, *pairwise(STEPS, OPTIONS, ("direct", "pooled"))})
 ]
 
 

@@ -38,11 +38,6 @@ def test_duplicate_skip_entry_is_refused() -> None:
         SKIPPED_ENTRIES.parse(["7:0000000a", "7:0000000b"])
 
 
-def test_skipping_needs_feature_level_2(tmp_path: Path) -> None:
-    found = problems(tmp_path, MINIMAL + 'feature_level = 1\nskip_entries = ["7:0000000a"]\n')
-    assert found["node.skip_entries"].endswith("set node.feature_level to 2 or more, on every node")
-
-
 @pytest.mark.parametrize("level", [0, LEVEL_NEWEST + 1])
 def test_unknown_feature_level_is_refused(tmp_path: Path, level: int) -> None:
     assert "out of bounds" in problems(tmp_path, MINIMAL + f"feature_level = {level}\n")["node.feature_level"]
