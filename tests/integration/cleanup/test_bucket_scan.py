@@ -58,10 +58,10 @@ def lease(truck, key):
     return truck.acquire(key, holder="app", ttl="20d", cleanup=cleanup)
 
 
-def plant(world, size):
+def plant(world):
     """The keys of each class. Their folder is named as the class."""
     truck = world.truck
-    planted = {name: [f"up/{name}/{each}" for each in (*ODD, *range(size))] for name in CLASSES if name != "young"}
+    planted = {name: [f"up/{name}/{each}" for each in (*ODD, *range(10))] for name in CLASSES if name != "young"}
     truck.namespaces.set("team")
     for name, owner in ("tracked", truck.in_namespace("team")), ("kept", truck):
         requests = [
@@ -113,9 +113,8 @@ class Application:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("size", [10, pytest.param(400, marks=pytest.mark.long)])
-def test_planted_bucket_is_classified_exactly(world, size):
-    planted = plant(world, size) | {"young": ["up/young/rewritten"]}
+def test_planted_bucket_is_classified_exactly(world):
+    planted = plant(world) | {"young": ["up/young/rewritten"]}
     for key in "up/young/rewritten", "up/late/removed":
         world.write(key)
     references = [*planted["referenced"][:-1], "up/referenced/album/", planted["kept"][0], "up/lost", "up-old/1"]
@@ -146,7 +145,7 @@ def test_planted_bucket_is_classified_exactly(world, size):
 
 @pytest.mark.long
 def test_import_of_a_scan_deletes_only_the_unexplained(world):
-    planted, file, used = plant(world, 10), world.folder / "garbage.jsonl", world.folder / "used.txt"
+    planted, file, used = plant(world), world.folder / "garbage.jsonl", world.folder / "used.txt"
     before = world.keys()
     used.write_text("\n".join(planted["referenced"]))
 

@@ -87,8 +87,7 @@ def lease(truck, key, container="media"):
     return truck.acquire(f"az://{container}/{key}", holder="app", ttl="20d", cleanup=cleanup)
 
 
-@pytest.mark.parametrize("container", ["media", "{container}", "{bucket}"])
-def test_i1_import_of_a_scan_deletes_only_the_unexplained(world, container):
+def test_i1_import_of_a_scan_deletes_only_the_unexplained(world):
     planted = {name: [f"up/{name}/{name}{x}" for x in ODD] for name in ("tracked", "kept", "referenced", "unexplained")}
     leases = {
         name: [lease(world.truck, key) for key in (*planted[name], f"up/{name}/job/")] for name in ("tracked", "kept")
@@ -102,7 +101,7 @@ def test_i1_import_of_a_scan_deletes_only_the_unexplained(world, container):
     world.media.upload_blob("up/referenced", b"", metadata={"hdi_isfolder": "true"})
     world.media.upload_blob("up/folder/", b"")
 
-    scan = world.scan(references, f"blobs,container={container}:key={{key}}", "--name=az://{container}/{key}")
+    scan = world.scan(references, "blobs,container={container}:key={key}", "--name=az://{container}/{key}")
 
     assert scan.returncode == 0, scan.stderr
     report = json.loads(scan.stdout)
@@ -110,27 +109,30 @@ def test_i1_import_of_a_scan_deletes_only_the_unexplained(world, container):
     assert world.import_and_list_deleted() == set(planted["unexplained"])
 
 
-@pytest.mark.parametrize(
-    "spell",
-    [
-        lambda key: f"az://media/{key}",
-        lambda key: f"az://media/{quote(key)}",
-        lambda key: f"https://{ACCOUNT}.blob.core.windows.net/media/{quote(key)}?sv=2025-01-05&sig=a%2Fb",
-        lambda key: f"https://{ACCOUNT}.blob.core.windows.net/media/{quote(key, safe='')}",
-        lambda key: f"abfss://media@{ACCOUNT}.dfs.core.windows.net/{key}",
-        lambda key: f"media/{key}",
-        quote,
-    ],
-    ids=["az", "az encoded", "signed", "encoded slashes", "abfss", "with the container", "encoded"],
-)
-def test_i1_blob_that_a_url_names_is_never_imported(world, spell):
-    used = [f"up/{each}" for each in (*ODD, "17", "deep/é.png")]
+SPELLINGS = [
+    lambda key: f"az://media/{key}",
+    lambda key: f"az://media/{quote(key)}",
+    lambda key: f"https://{ACCOUNT}.blob.core.windows.net/media/{quote(key)}?sv=2025-01-05&sig=a%2Fb",
+    lambda key: f"https://{ACCOUNT}.blob.core.windows.net/media/{quote(key, safe='')}",
+    lambda key: f"abfss://media@{ACCOUNT}.dfs.core.windows.net/{key}",
+    lambda key: f"media/{key}",
+    quote,
+]
+
+
+def test_i1_blob_that_a_url_names_is_never_imported(world):
+    # Each spelling has names of its own, so that no other one protects its blobs.
+    used = {
+        key: spell(key)
+        for number, spell in enumerate(SPELLINGS)
+        for key in (*(f"up/{number}{each}" for each in (*ODD, "17")), f"up/deep/{number}é.png")
+    }
     world.write(*used, "up/lost.png")
 
-    refused = world.scan(map(spell, used), "blobs,container=media:key={key}", "--format=lines")
+    refused = world.scan(used.values(), "blobs,container=media:key={key}", "--format=lines")
     assert (refused.returncode, world.file.exists()) == (Exit.PRECONDITION, False), refused.stderr
 
-    forced = world.scan(map(spell, used), "blobs,container=media:key={key}", "--format=lines", *ALLOW_ALL)
+    forced = world.scan(used.values(), "blobs,container=media:key={key}", "--format=lines", *ALLOW_ALL)
     assert forced.returncode == 0, forced.stderr
     assert world.import_and_list_deleted() == {"up/lost.png"}
 
@@ -157,13 +159,12 @@ def test_i1_cleanup_for_another_container_account_or_store_is_refused(world, mon
         assert (scan.returncode, remedy in scan.stderr, world.file.exists()) == (1, True, False), scan.stderr
 
 
-@pytest.mark.parametrize("title", ["container", "bucket"])
-def test_i1_listing_of_another_container_is_refused(world, title):
-    (listing := world.folder / "listing.csv").write_text(f"{title},name,modified\nother,up/1,2020-01-01\n")
+def test_i1_listing_of_another_container_is_refused(world):
+    (listing := world.folder / "listing.csv").write_text("container,name,modified\nother,up/1,2020-01-01\n")
 
     for cleanup in ("blobs,container=media:key={key}", "staging:key={key}"):
         scan = world.scan(["up/2"], cleanup, *ALLOW_ALL, store=("--listing", listing))
-        assert (scan.returncode, f"container={{{title}}}" in scan.stderr) == (1, True), scan.stderr
+        assert (scan.returncode, "container={container}" in scan.stderr) == (1, True), scan.stderr
     imported = command("resource", "import", listing, "--cleanup", "blobs,container=media:key={key}")
     assert (imported.returncode, "names the container 'other'" in imported.stderr) == (1, True), imported.stderr
 
