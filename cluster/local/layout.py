@@ -49,8 +49,6 @@ from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 
 TLS_FOLDER = "tls"
 STORAGES = ("none", "folder", "postgres")
-ALSO_NONE = ("directory", "memory")
-"""Further values that `--storage` accepts. Like `none`, they make no backups."""
 ACCESS_MODES = ("off", "observe", "enforce")
 EMBEDDED = "embedded"
 READY_MS_MAX = 600_000
@@ -87,7 +85,7 @@ class UpOptions:
     data_dir: Path
     nodes: int = 3
     base_port: int = 7100
-    storage: str = "directory"
+    storage: str = "none"
     postgres: str = ""
     """The server to use if `storage` is "postgres": an address, or `EMBEDDED`, which is the default."""
     fresh: bool = False
@@ -140,7 +138,7 @@ class LocalCluster:
 
 def validate_options(options: UpOptions) -> None:
     """Validate the options before anything is created. Raises `UpUsageError`."""
-    if options.storage not in STORAGES + ALSO_NONE:
+    if options.storage not in STORAGES:
         raise UpUsageError(f"--storage {options.storage} is not known; choose one of {', '.join(STORAGES)}")
     if options.postgres and options.storage != "postgres":
         raise UpUsageError(f"--postgres {EMBEDDED} or --postgres ADDRESS needs --storage postgres")
@@ -294,8 +292,8 @@ def _build_node_config(
 ) -> dict[str, Any]:
     if options.storage == "folder":
         storage = {"kind": "directory", "folder": str(cluster.folder / _STORAGE)}
-    elif options.storage in ("memory", "postgres"):
-        storage = storage or {"kind": options.storage}
+    elif options.storage == "postgres":
+        storage = storage or {"kind": "postgres"}
     config: dict[str, Any] = {
         "cluster": {
             "id": cluster.cluster_id,

@@ -202,4 +202,4 @@ SETTINGS = (
 """All settings, in the order of `namespace set --help`."""
 
 APPENDED_SETTINGS = tuple(each for each in SETTINGS if each.stored_as)
-"""The settings that were added after the first ones. An older node does not know them."""
+"""The settings that were added after the first ones."""

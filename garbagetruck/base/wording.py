@@ -1,13 +1,13 @@
 """Reads the numbers in those of the cluster's texts that have no structured fields.
 
-These are the sentences in the replicated state, which never change, and the range errors of versions 0.1 to 0.3. Each
-function here reads only a fixed part, where no user's text can be. Do not add anything for a new message. Give that
-message fields instead, as docs/reference/errors.md describes.
+These are the sentences in the replicated state, which never change. Each function here reads only a fixed part, where
+no user's text can be. Do not add anything for a new message. Give that message fields instead, as
+docs/reference/errors.md describes.
 """
 
 import re
 
-from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.durations import format_remaining
 
 
 def read_ms(detail: str, name: str) -> int | None:
@@ -20,8 +20,3 @@ def reword_duration(sentence: str) -> str:
     """Make the milliseconds with which a stored sentence ends readable, such as `20m27s` for `1227966 ms`."""
     found = re.fullmatch(r"(.* )([0-9]{1,16}) ms", sentence, re.DOTALL)
     return sentence if found is None else f"{found[1]}{format_remaining(int(found[2]))}"
-
-
-def reword_range_as_durations(problem: str) -> str:
-    """Rewrite the milliseconds in a range error, such as `is 5; it must be from 1000 to 60000`, as durations."""
-    return re.sub(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)", lambda found: format_duration(int(found[1])), problem)

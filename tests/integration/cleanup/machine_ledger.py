@@ -14,7 +14,6 @@ from garbagetruck.cluster.machine.records import (
     ResourceState,
     RowBatchProgress,
 )
-from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import Operation
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from tests.support.machine_driver import MachineDriver
@@ -63,14 +62,6 @@ class MachineLedger(Ledger):
     @override
     def has_breaker(self, handler: str) -> bool:
         return self.driver.machine.breaker(handler) is not None
-
-    @override
-    def features(self) -> Features:
-        return self.driver.machine.features
-
-    @override
-    def readable_features(self) -> Features:
-        return self.driver.machine.readable_features
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:

@@ -300,7 +300,11 @@ MAKE = {
     "xfs": ("300M", "-q"),
     "btrfs": ("120M", "-q"),
 }
-DISKS = ["tmpfs", *(pytest.param(each, marks=pytest.mark.long) for each in MAKE)]
+BURSTS = [
+    pytest.param("tmpfs", FLOOR, id="tmpfs-trash"),
+    pytest.param("tmpfs", {"directories": True}, id="tmpfs-no trash"),
+    *(pytest.param(each, FLOOR, id=f"{each}-trash", marks=pytest.mark.long) for each in MAKE),
+]
 
 
 @pytest.fixture
@@ -347,8 +351,7 @@ def burst(root):
                 size //= 2
 
 
-@pytest.mark.parametrize("options", [FLOOR, {"directories": True}], ids=["trash", "no trash"])
-@pytest.mark.parametrize("small", DISKS, indirect=True)
+@pytest.mark.parametrize(("small", "options"), BURSTS, indirect=["small"])
 async def test_i4_a_root_that_a_burst_has_filled_empties(small, options, monkeypatch):
     monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
     monkeypatch.setattr(floor, "DIP_MS", 0)

@@ -28,7 +28,7 @@ FATAL = {
     "none": {"s3:ListBucket", "s3:ListBucketMultipartUploads"},
     "etag": set(RIGHTS),
 }
-"""By fence, the rights without which the check fails. It must not fail for any other, since it passed in 0.7."""
+"""By fence, the rights without which the check fails. It must not fail for any other."""
 JOB = ["tmp/job/1", "tmp/job/2", "tmp/job/deep/3"]
 
 

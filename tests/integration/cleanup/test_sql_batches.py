@@ -9,7 +9,7 @@ from garbagetruck.cluster.handlers.interface import Verdict
 from garbagetruck.cluster.handlers.settings import Rate
 from garbagetruck.cluster.handlers.sql import row_batches
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
-from garbagetruck.cluster.machine.records import EventType, ResourceState, features
+from garbagetruck.cluster.machine.records import EventType, ResourceState
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.integration.cleanup import staging_recipe
@@ -231,15 +231,6 @@ async def test_rate_counts_each_batch(database):
         await eventually(lambda: "2 batches" in job.progress)
         assert job.cluster.state_of("r") is DUE
     assert await parts_left(database) == 30
-
-
-async def test_batches_wait_for_the_upgrade(database):
-    await fill(database, 50)
-    async with leased_job(database) as job:
-        job.ledger.features = lambda: features.for_level(11)
-        job.release()
-        await eventually(lambda: "needs version 0.7 on every member" in job.progress)
-        assert job.driver.resource().is_intact
 
 
 @pytest.mark.parametrize("has_parent", [True, False])

@@ -137,8 +137,6 @@ WITHOUT_EFFECT = [
     (WORKER + "[cleanup]\nslots = 9", "cleanup.slots", "workers"),
     (FILE + 'attempt_timeout = "1m"\n[cleanup]\nattempt_timeout = "2m"', "cleanup.attempt_timeout", "its own"),
     (FILE + "slots = 65", "handlers.file.slots", "cleanup.slots"),
-    ("feature_level = 4\n" + FILE + 'embargo = "1m"', "handlers.file.embargo", "feature_level"),
-    ("feature_level = 8\n" + HTTP + "embargo_after_success = false", "handlers.http.embargo_after", "feature_level"),
     (WORKER + 'embargo = "0s"\nembargo_after_success = false', "handlers.worker.embargo_after_success", "0s"),
     (FILE + "embargo_after_success = false", "handlers.file.embargo_after_success", "fences"),
     (FILE + 'free_space_min = "5%"', "handlers.file.free_space_min", "no trash"),

@@ -142,8 +142,6 @@ def test_fresh_removes_nothing_in_foreign_folder(tmp_path: Path) -> None:
     ("storage", "kind", "has_folder"),
     [
         ("none", "directory", False),
-        ("directory", "directory", False),
-        ("memory", "memory", False),
         ("folder", "directory", True),
     ],
 )

@@ -56,5 +56,5 @@ def test_interrupted_start_stops_server(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_another_storage_needs_no_server(tmp_path: Path) -> None:
-    with set_up_postgres(options(tmp_path, storage="memory"), tmp_path) as storage:
+    with set_up_postgres(options(tmp_path, storage="none"), tmp_path) as storage:
         assert storage is None
