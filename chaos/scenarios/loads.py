@@ -121,10 +121,7 @@ async def measure_batch_acquire_ms(stage: Stage) -> float:
 
 @dataclass(slots=True)
 class LoadTest:
-    """Runs loads against the cluster, and checks that the sessions survive them.
-
-    If `timed` is false, renewal latency and leader changes are only reported, and are not checked.
-    """
+    """Runs loads against the cluster, and checks that the sessions survive them."""
 
     stage: Stage
     process: sessions.SessionProcess
