@@ -41,7 +41,7 @@ class Place:
         return self.folder / "files"
 
 
-def prepared(folder: Path, *, handlers: Path | None = None, storage: str = "directory") -> Place:
+def prepared(folder: Path, *, handlers: Path | None = None, storage: str = "none") -> Place:
     folder.mkdir(exist_ok=True)
     place = Place(folder, free_base_port(1))
     options = UpOptions(data_dir=folder, nodes=1, base_port=place.base_port, handlers=handlers, storage=storage)
