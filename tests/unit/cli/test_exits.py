@@ -176,7 +176,7 @@ def test_error_without_field_has_no_flag_prefix() -> None:
 def test_every_wrong_field_is_reported() -> None:
     violations = (errors.FieldViolation("ttl_ms", "is 0"), errors.FieldViolation("holder", "is empty"))
     assert described(errors.InvalidArgument("two", violations=violations)).splitlines() == [
-        "Error: --ttl: is 0s",
+        "Error: --ttl: is 0",
         "Error: --holder: is empty [INVALID_ARGUMENT]",
     ]
 

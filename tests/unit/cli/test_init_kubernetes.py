@@ -233,7 +233,7 @@ def test_values_that_windows_has_saved_are_read(folder):
 @already_written
 def test_values_in_utf16_are_refused(folder):
     (folder / "values.yaml").write_text((folder / "values.yaml").read_text(), encoding="utf-16")
-    assert "values.yaml is not UTF-8 text" in refusal(folder)
+    assert "values.yaml is not UTF-8 text" in refusal(folder, exits=1)
 
 
 @already_written
