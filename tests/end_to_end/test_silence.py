@@ -33,7 +33,7 @@ HASTY = "hasty"
 """A namespace without a silence wait, in which only the lock is left."""
 BLOCK = """
 import os, signal, sys, time, garbagetruck
-from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.errors import SessionNotFound
 from garbagetruck.client.session import stream
 

@@ -9,7 +9,7 @@ import pytest
 
 from garbagetruck import Gone
 from garbagetruck.client import CleanupSettings, InvalidArgument, PermissionDenied, TargetOverlaps
-from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.connection import Connection
 from tests.end_to_end.ticket_workflow.deployment import deployed
 from tests.end_to_end.ticket_workflow.harness import QUEUES, STEPS, Workflow
 
