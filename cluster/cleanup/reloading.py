@@ -55,7 +55,6 @@ READ_TIMEOUT_S = 5.0
 RESOURCES_PER_SLICE = 250
 
 _RELOADABLE_KEYS = ("handlers", "cleanup.handlers_file")
-# Keep the words "put it back", because the released `send` searches for them.
 _PUT_BACK = "put it back until no resource needs it, or restart the node to apply the change anyway"
 
 _log = structlog.get_logger(__name__)

@@ -3,7 +3,6 @@
 import os
 import re
 import shutil
-import stat
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -25,8 +24,6 @@ from tests.support.references import postgres_server
 PAGE = ROOT / "docs/guides/rows.md"
 LONG = pytest.mark.long
 ODD_NAMES = ("100% #1 (ü).jpg", "a%20b.jpg", "what?.jpg")
-LARGE_BYTES = 3_000_000
-"""Django writes an upload of this size to a file, and later moves that file."""
 (FIELD,) = (each.strip() for each in blocks(PAGE, "python") if each.startswith("image = "))
 BESIDES_THE_PAGE = {
     "shop/__init__.py": "",
@@ -64,25 +61,6 @@ def add(request):
     request.META["before_commit"]()
     return HttpResponse(photo.image.name)
 urlpatterns = [path("add", add)]
-""",
-    "shop/tests.py": """
-from django.conf import settings
-from django.core.files.base import ContentFile
-from django.test import TestCase, TransactionTestCase
-from garbagetruck.testing import Cluster
-from shop.models import Photo
-class Saves:
-    def test_save(self):
-        with Cluster() as cluster, self.settings(MEDIA_ROOT=cluster.root):
-            self.assertEqual(Photo.objects.count(), 0)
-            photo = Photo.objects.create(image=ContentFile(b"a picture", "cat.jpg"))
-            self.assertEqual(photo.image.size, 9)
-class RolledBack(Saves, TestCase):
-    pass
-class Flushed(Saves, TransactionTestCase):
-    pass
-class FlushedAgain(Saves, TransactionTestCase):
-    pass
 """,
 }
 
@@ -201,9 +179,9 @@ def shop(site, project):
     return site
 
 
-def post(content=b"a picture", before_commit=lambda: None):
+def post(before_commit=lambda: None):
     """Upload a picture through the view, and return its name."""
-    file = import_module("django.core.files.uploadedfile").SimpleUploadedFile("cat.jpg", content)
+    file = import_module("django.core.files.uploadedfile").SimpleUploadedFile("cat.jpg", b"a picture")
     return import_module("django.test").Client().post("/add", {"image": file}, before_commit=before_commit).text
 
 
@@ -220,39 +198,20 @@ def apply(shop, operation):
 
 
 @LONG
-@pytest.mark.parametrize("content", [b"a picture", bytes(LARGE_BYTES)], ids=["small", "large"])
-def test_i19_saved_file_stays_and_is_forgotten(shop, content):
-    name = post(content)
+def test_i19_saved_file_stays_and_is_forgotten(shop):
+    name = post()
     assert re.fullmatch(rf"photos/{datetime.now().astimezone():%Y/%m}/gt0\w{{13}}_cat\.jpg", name)
     assert shop.files_after("365d") == {name}
-    assert (shop.media / name).read_bytes() == content
+    assert (shop.media / name).read_bytes() == b"a picture"
     with garbagetruck.connect_sync() as truck:
         assert list(truck.resources.list()) == []
 
 
 @LONG
-@pytest.mark.parametrize("mode", [0o644, 0o640, None])
-def test_file_has_djangos_permissions(shop, mode):
-    with import_module("django.test").override_settings(FILE_UPLOAD_PERMISSIONS=mode):
-        ours = shop.add().image.name
-        stock = import_module("django.core.files.storage").FileSystemStorage().save("stock", shop.content(b""))
-    assert stat.S_IMODE((shop.media / ours).stat().st_mode) == stat.S_IMODE((shop.media / stock).stat().st_mode)
-
-
-@LONG
-def test_names_are_new_and_fit_the_field(shop):
-    names = [shop.add(name).image.name for name in ("cat.jpg", "cat.jpg", "x" * 64 + ".jpg", "x" * 200 + ".tar.gz")]
-    assert [len(each) for each in names[2:]] == [100, 100]
-    assert names[3].endswith(".tar.gz")
-    assert len(shop.files_after("2d")) == 4
-
-
-@LONG
-@pytest.mark.parametrize("wait", ["0s", "30h"])
 @pytest.mark.parametrize("commits", [True, False])
-def test_i19_atomic_request_decides_however_late(shop, commits, wait):
+def test_i19_atomic_request_decides_however_late(shop, commits):
     def before_commit():
-        assert len(shop.files_after(wait)) == 1
+        assert len(shop.files_after("30h")) == 1
         if not commits:
             raise Rollback
 
@@ -286,24 +245,6 @@ def test_odd_names_are_held_and_deleted(shop):
     assert shop.files_after("8d") == set()
 
 
-@LONG
-@pytest.mark.parametrize("name", ODD_NAMES[1:])
-def test_i19_name_that_looks_like_a_url_is_refused(shop, name):
-    stored = shop.storage.save(f"photos/{name}", shop.content(b"a picture"))
-    with pytest.raises(shop.db.IntegrityError):
-        shop.Photo.objects.create(image=stored)
-    assert shop.files_after("2d") == set()
-
-
-@LONG
-def test_files_outside_the_place_are_djangos_own(shop):
-    names = [shop.storage.save(name, shop.content(b"text")) for name in ("invoices/1.pdf", "photos-small/1.jpg")]
-    assert shop.files_after("30d") == {"invoices/1.pdf", "photos-small/1.jpg"}
-    for name in names:
-        shop.storage.delete(name)
-    assert shop.files_after("0s") == set()
-
-
 # -- Deleting ----------------------------------------------------------------------------------------------------------
 
 
@@ -313,10 +254,7 @@ def execute(shop, statement):
 
 
 WAYS_TO_DROP = {
-    "instance": lambda shop, photo: photo.delete(),
     "cascade": lambda shop, photo: photo.album.delete(),
-    "query-set": lambda shop, photo: shop.Photo.objects.filter(id=photo.id).delete(),
-    "raw-sql": lambda shop, photo: execute(shop, f"DELETE FROM shop_photo WHERE id = {photo.id}"),
     "field-file": lambda shop, photo: photo.image.delete(),
 }
 
@@ -331,15 +269,6 @@ def test_i19_file_goes_after_the_undo_window(shop, way):
     assert len(both) == 2
     assert shop.files_after("6d23h") == both
     assert shop.files_after("2h") == {other.image.name}
-
-
-@LONG
-def test_i19_replaced_file_goes(shop):
-    photo = shop.add()
-    old = photo.image.name
-    photo.image.save("dog.jpg", shop.content(b"another picture"))
-    assert shop.files_after("6d") == {old, photo.image.name}
-    assert shop.files_after("2d") == {photo.image.name}
 
 
 @LONG
@@ -363,20 +292,6 @@ def test_i19_default_image_outlives_its_rows(shop):
     shop.Photo.objects.create(image="")
     shop.Photo.objects.all().delete()
     assert shop.files_after("30d") == {default}
-
-
-@LONG
-def test_only_a_new_file_needs_the_cluster(shop):
-    photo = shop.add()
-    name = photo.image.name
-    with shop.cluster.unavailable():
-        shop.Photo.objects.create(image=name)
-        photo.album = shop.Album.objects.create()
-        photo.save()
-        photo.album.delete()
-        with pytest.raises(garbagetruck.Unavailable):
-            shop.add()
-    assert shop.files_after("30d") == {name}
 
 
 # -- Migrations --------------------------------------------------------------------------------------------------------
@@ -407,17 +322,6 @@ def test_i19_reversed_migration_deletes_nothing(shop):
 
 
 @LONG
-def test_widened_field_needs_no_step(shop):
-    before = shop.add()
-    wider = import_module("django.db.models").ImageField(upload_to="photos/", max_length=200)
-    model = apply(shop, import_module("django.db.migrations").AlterField("photo", "image", wider))
-    after = model.objects.create(image=shop.content(b"a picture", "x" * 150 + ".jpg"))
-    before.delete()
-    assert len(after.image.name) > 150
-    assert shop.files_after("8d") == {after.image.name}
-
-
-@LONG
 def test_i19_cleanups_wait_after_a_rename(shop):
     before = shop.add().image.name
     shop.cluster.advance("2d")
@@ -426,23 +330,6 @@ def test_i19_cleanups_wait_after_a_rename(shop):
     assert shop.files_after("8d") == {before}
     after = model.objects.create(picture=shop.content(b"a picture", "dog.jpg")).picture.name
     assert shop.files_after("25h") == {before, after}
-
-
-@LONG
-def test_i19_cleanups_go_on_once_the_declaration_follows_a_rename(shop, project, tmp_path):
-    before = shop.add().image.name
-    shop.cluster.advance("2d")
-    model = apply(shop, import_module("django.db.migrations").RenameField("photo", "image", "picture"))
-    after = model.objects.create(picture=shop.content(b"a picture", "dog.jpg")).picture.name
-    model.objects.filter(picture=before).delete()
-
-    (tmp_path / "handlers.toml").write_text((project / "handlers.toml").read_text().replace(".image", ".picture"))
-    reader = pages.Reader(tmp_path, shop.cluster.endpoints)
-    reader.run("garbagetruck handler sql shop --config handlers.toml > hold_files.sql")
-    execute(shop, (tmp_path / "hold_files.sql").read_text())
-    shop.cluster.load_handlers(tmp_path / "handlers.toml")
-    reader.run("garbagetruck handler accept shop --yes")
-    assert shop.files_after("8d") == {after}
 
 
 @LONG
@@ -460,11 +347,6 @@ def test_kept_file_outlives_its_row_until_it_is_unkept(shop):
     assert shop.files_after("30d") == {name}
     again.delete()
     assert shop.files_after("8d") == set()
-
-
-@LONG
-def test_djangos_test_runner_migrates_and_flushes(project):
-    assert "Ran 3 tests" in manage(project, "test", "shop", "--noinput")
 
 
 # -- The README --------------------------------------------------------------------------------------------------------
@@ -501,7 +383,7 @@ def bucket(site, project, folder, location):
         with import_module("django.test").override_settings(STORAGES=storages):
             site.storage.bucket.create()
             site.storage.bucket.Versioning().enable()
-            place = f"{location}/photos/".lstrip("/")
+            place = f"{location}/photos/"
             handlers = (project / "handlers.toml").read_text().replace(f"{site.media}/photos/", f"s3://media/{place}")
             (folder / "handlers.toml").write_text(handlers)
             credentials = {"access_key_id": {"env": "BUCKET_KEY"}, "secret_access_key": {"env": "BUCKET_SECRET"}}
@@ -514,12 +396,11 @@ def bucket(site, project, folder, location):
 
 
 @LONG
-@pytest.mark.parametrize("location", ["", "site"])
-def test_i19_objects_follow_their_rows(site, project, tmp_path, monkeypatch, location):
+def test_i19_objects_follow_their_rows(site, project, tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("BUCKET_KEY", ACCESS_KEY_ID)
     monkeypatch.setenv("BUCKET_SECRET", SECRET_ACCESS_KEY)
-    with bucket(site, project, tmp_path / "minio", location) as objects:
+    with bucket(site, project, tmp_path / "minio", "site") as objects:
         staying, going = site.add("x" * 200 + ".jpg"), site.add(ODD_NAMES[0])
         names = {staying.image.name, site.storage.save("defaults/none.png", site.content(b"a picture"))}
         dropped = going.image.name

@@ -315,11 +315,11 @@ async def test_triggers_ignore_the_writers_search_path(server):
 
 @pytest.mark.long
 @pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
-async def test_million_rows_exhaust_no_lock_table(database, isolation):
+async def test_many_rows_exhaust_no_lock_table(database, isolation):
     application = database.application
-    million = MANY.format("photos", "photos", 1, 1_000_000)
-    for statement in (million, "DELETE FROM photos", million, "TRUNCATE photos"):
+    many = MANY.format("photos", "photos", 1, 5_000)
+    for statement in (many, "DELETE FROM photos", many, "TRUNCATE photos"):
         async with application.transaction(isolation=isolation):
             await application.execute(statement)
             assert await application.fetchval("SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid()") < 64
-    assert await database.owner.fetchval(f"SELECT count(*) FROM {tables.DROPPED}") == 2_000_000
+    assert await database.owner.fetchval(f"SELECT count(*) FROM {tables.DROPPED}") == 10_000

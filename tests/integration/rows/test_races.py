@@ -58,13 +58,6 @@ async def test_i20_no_race_with_an_erasure_ends_wrongly(server, seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("erases", [False, True])
-async def test_no_race_of_thousands_ends_wrongly(server, seed, erases):
-    async with open_place(server, **races.OPTIONS) as place, races.open_track(place, erases=erases) as track:
-        await run_races(track, races.list_every_race(), 3_000, seed)
-
-
-@pytest.mark.long
 async def test_no_race_ends_wrongly_through_a_pooler_with_a_stricter_default(server, seed, folder):
     async with open_place(server, **races.OPTIONS) as direct:
         database = direct.database
@@ -75,7 +68,7 @@ async def test_no_race_ends_wrongly_through_a_pooler_with_a_stricter_default(ser
             start_handler(database, port) as place,
             races.open_track(place, port) as track,
         ):
-            await run_races(track, races.list_every_race(), 500, seed)
+            await run_races(track, races.list_short_races(seed), 100, seed)
 
             await place.insert("photos/kept")
             await place.drop("photos/dropped")

@@ -4,7 +4,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client.errors import FeatureNotBuilt
-from garbagetruck.client.records import ResourceState
+from garbagetruck.client.records.leases import ResourceState
 from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.v1 import lease_pb2, resource_pb2

@@ -6,7 +6,7 @@ import math
 import grpc
 import pytest
 
-from garbagetruck.client.connection import ATTEMPT_S_MAX
+from garbagetruck.client.connection.connection import ATTEMPT_S_MAX
 from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 from garbagetruck.cluster.api import session_stream, stream_closes
 from garbagetruck.cluster.api.call import ApiLimits

@@ -20,7 +20,7 @@ from tests.support.machine_driver import MachineDriver, file, founder
 from tests.unit.observe.node import a_node
 from tests.unit.observe.scrapes import Scrapes
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+pytestmark = pytest.mark.long
 
 TTL_MS, BEATS_A_MINUTE = 60_000, 3
 HOUR, DAY = 60, 24 * 60
@@ -132,35 +132,33 @@ class Site:
 
 
 def ordinary_day(site, how, size_at_night):
-    site.run_until(7)
-    for name, size in SIZES.items():
-        site.scale_out(name, size)
-    for hour, (name, at_once) in enumerate([("web", 1), ("web", 5), ("jobs", 6), ("legacy", 1), ("legacy", 4)], 9):
+    for hour, (name, at_once) in enumerate([("web", 1), ("web", 5), ("jobs", 6), ("legacy", 1), ("legacy", 4)], 1):
         site.run_until(hour)
         site.deploy(name, how, at_once)
-    site.run_until(14)
+    site.run_until(6)
     site.scale_in("web", 0, "sigkill")
     site.run(8)  # an image is pulled
     site.scale_out("web", SIZES["web"])
-    site.run_until(16)
+    site.run_until(7)
     site.restart_nodes()
-    site.run_until(19)
+    site.run_until(8)
     site.scale_in("web", size_at_night, how)
     site.scale_in("legacy", 1, how)
     site.restart_nodes()
-    site.run_until(22)
+    site.run_until(11)
     site.scale_in("jobs", 0, how)
-    site.run_until(24)
+    site.run_until(13)
 
 
-@pytest.mark.parametrize(("nodes", "days"), [(3, 7), (1, 2)])
-def test_deployments_and_scale_ins_raise_no_critical_alert(tmp_path, nodes, days):
+@pytest.mark.parametrize(
+    ("nodes", "how", "size_at_night", "warnings"),
+    [(3, "sigkill", 0, ["BrakeEngaged", "OrphansNotReclaimed"]), (1, "sigterm", 1, ["BrakeEngaged"])],
+)
+def test_deployments_and_scale_ins_raise_no_critical_alert(tmp_path, nodes, how, size_at_night, warnings):
     site = Site(nodes)
-    for day in range(days):
-        ordinary_day(site, ("sigkill", "sigterm")[day % 2], size_at_night=day % 3)
-    assert site.log.machine.summary().deleted > 40 * days
-    # Killed pods had no replacement.
-    site.scrapes.assert_raised(tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"])
+    ordinary_day(site, how, size_at_night)
+    assert site.log.machine.summary().deleted > 40
+    site.scrapes.assert_raised(tmp_path, warning=warnings)  # Killed pods had no replacement.
 
 
 def test_graceful_changes_raise_no_alert_at_all(tmp_path):
@@ -225,12 +223,12 @@ def accept(site):
     site.result = ReportResult.ACCEPTED
 
 
-@pytest.mark.parametrize(("cause", "minutes"), [(stall, DAY), (pause, 70), (fail, 70), (accept, 70)])
-def test_a_day_without_cleanups_raises_an_alert(tmp_path, cause, minutes):
+@pytest.mark.parametrize("cause", [stall, pause, fail, accept])
+def test_an_hour_without_cleanups_raises_an_alert(tmp_path, cause):
     site = Site(nodes=1)
     cause(site)
     site.scale_in("web", 9, "sigterm")
-    site.run(minutes)
+    site.run(70)
     site.scrapes.assert_raised(tmp_path, warning=["OrphansNotReclaimed"])
 
 

@@ -119,8 +119,10 @@ def inodes(free, *, size=100, floor=0, trash_entries=0, failing="0+0x60"):
 
 
 def overdue(leads=1, **ages):
-    name = 'garbagetruck_overdue_seconds{{job="prod",instance="n0",namespace="shop",reason="{}"}}'
-    return history(leads=leads) | {name.format(reason): values for reason, values in ages.items()}
+    """A hold is intended, so it does not count as stuck."""
+    name = 'garbagetruck_{}_seconds{{job="prod",instance="n0",namespace="shop",reason="{}"}}'
+    stuck = {name.format("stuck", reason): values for reason, values in ages.items() if reason != "hold"}
+    return history(leads=leads) | {name.format("overdue", reason): values for reason, values in ages.items()} | stuck
 
 
 def elections(changes, restarted=0):

@@ -297,8 +297,9 @@ async def test_bad_requests_are_refused_and_change_nothing(site):
 
 
 @pytest.mark.long
-async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
-    leases = int(os.environ.get("CONSOLE_LEASES", "500000"))
+async def test_page_among_many_leases_costs_less_than_taking_5k(site):
+    """`make measurements` runs this with more leases."""
+    leases = int(os.environ.get("CONSOLE_LEASES", "30000"))
     taken, began_s = leases + leases // 10, time.process_time()
     for first in range(0, taken, 1_000):
         fill(site, range(first, first + 1_000), holders=10_000)

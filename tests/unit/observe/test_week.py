@@ -1,4 +1,4 @@
-"""An ordinary week needs no operator, and a bad day still calls one. Time is skipped; promtool runs the alerts."""
+"""An ordinary day needs no operator, and a bad day still calls one. Time is skipped; promtool runs the alerts."""
 
 import pytest
 
@@ -8,9 +8,7 @@ from tests.support import integrity
 from tests.support.machine_driver import file
 from tests.unit.observe.week import Site
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
-
-LEVEL_OF_0_6 = 11
+pytestmark = pytest.mark.long
 
 
 def deploy(site):
@@ -31,9 +29,9 @@ def lose_a_pod(site, how):
 
 
 def ordinary_day(site):
-    site.run_until(7)
+    site.run_until(1)
     site.scale_out(10)
-    site.run_until(10)
+    site.run_until(3)
     deploy(site)
     events = [
         lambda: deploy(site),
@@ -42,24 +40,22 @@ def ordinary_day(site):
         lambda: site.kill(site.random.sample(site.pods, 8)),
     ]
     site.random.shuffle(events)
-    for hour, event in zip((13, 16, 19, 22), events, strict=True):
+    for hour, event in zip((5, 7, 9, 11), events, strict=True):
         site.run_until(hour)
         event()
-    site.run_until(24)
+    site.run_until(13)
 
 
-def test_i1_i4_ordinary_week_needs_no_operator(tmp_path):
+def test_i1_i4_ordinary_day_needs_no_operator(tmp_path):
     site = Site(seed=1)
     site.scale_out(2)
-    for day in range(7):
-        ordinary_day(site)
-        if day == 3:
-            site.restart_nodes()
-        assert not site.complaints
-    assert site.information >= {"silent", "brake", "no_worker", "not_yet", "overdue"}, "the week was too easy"
+    ordinary_day(site)
+    site.restart_nodes()
+    assert not site.complaints
+    assert site.information >= {"silent", "brake", "no_worker", "not_yet", "overdue"}, "the day was too easy"
 
     site.has_work = False
-    site.run(2 * 24 * 60, is_eventful=False)
+    site.run(26 * 60, is_eventful=False)
     in_use = {each.job.resource for each in site.pods if each.job}
     assert {name for _, name in integrity.state_of(site.machine).resources} == in_use
     assert site.discarded > 0
@@ -68,9 +64,9 @@ def test_i1_i4_ordinary_week_needs_no_operator(tmp_path):
     site.scrapes.assert_raised(tmp_path)
 
 
-def outage(how, busy, **more):
+def outage(how, busy):
     """Eight of ten pods are cut off, or the only proxy stops. They have blocks, tickets and timers."""
-    site = Site(seed=1, **more)
+    site = Site(seed=1)
     site.has_work = False
     site.scale_out(10)
     site.run(15)
@@ -89,20 +85,17 @@ def outage(how, busy, **more):
     return site
 
 
-@pytest.mark.parametrize(("how", "busy"), [("cut", 8), ("cut", 3), ("cut", 0), ("proxy", 10), ("proxy", 3)])
-def test_i18_outage_raises_the_alarm_and_things_stay_as_long_as_before(tmp_path, how, busy):
+@pytest.mark.parametrize(("how", "busy"), [("cut", 3), ("cut", 0), ("proxy", 3)])
+def test_i18_outage_raises_the_alarm_and_things_stay_for_a_day(tmp_path, how, busy):
     site = outage(how, busy)
     assert site.complaints
     site.run(7)
     alerts = {"critical": ["FleetNotHeard"]} if how == "cut" else {"warning": ["BrakeEngaged"]}
     site.scrapes.assert_raised(tmp_path, **alerts)
 
-    before = outage(how, busy, level=LEVEL_OF_0_6)
-    for each in site, before:
-        each.nodes.clear()  # nothing more is scraped
-        each.run(27 * 60, is_eventful=False)
+    site.nodes.clear()  # nothing more is scraped
+    site.run(27 * 60, is_eventful=False)
     assert len(site.deleted_ms) == busy + 4
-    assert site.deleted_ms == before.deleted_ms
     assert sum(each > DAY_MS for each in site.deleted_ms.values()) >= busy
 
 

@@ -1,7 +1,6 @@
 """A fleet and a cluster with production's settings, whose time is skipped in steps of one heartbeat.
 
 The machine, the notices and the metrics are real. This module plays the programs, their streams, Raft and the executor.
-tests/end_to_end/test_short_week.py has all of those for real.
 """
 
 from dataclasses import dataclass
@@ -14,7 +13,6 @@ from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.records import TICKET_HOLDER, BrakeSettings, CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import DiscardAbsent, NoteAbsentHost, NoteStreamClosed
 from garbagetruck.cluster.machine.records.outcomes import ResourceChanged
 from garbagetruck.cluster.machine.snapshots import capturing, loading
@@ -46,10 +44,9 @@ class Pod:
 
 
 class Site:
-    def __init__(self, seed, level=LEVEL_NEWEST):
+    def __init__(self, seed):
         self.random = Random(seed)
         self.log = MachineDriver().begin(
-            level=level,
             cleanup=replace(DEFAULT_CLEANUP, grace_ms_min=GRACE_MS),
             brake=BrakeSettings(),
             members=(founder(1), founder(2), founder(3)),
