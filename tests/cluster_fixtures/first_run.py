@@ -10,7 +10,6 @@ from pathlib import Path
 import garbagetruck
 from garbagetruck.client import CleanupSettings
 from garbagetruck.cluster.handlers.witnesses import Locked
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import STOP_TIMEOUT_S, processes_of
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.applications import running
@@ -67,7 +66,6 @@ def assert_stopped_block_keeps_its_file(python, cluster):
     """Without a silence wait, only its lock protects the file. It goes once the program is killed."""
     variables = os.environ | {"GARBAGETRUCK_ENDPOINTS": endpoints_of(cluster)}
     with garbagetruck.connect_sync(endpoints_of(cluster), timeout=60) as truck:
-        until(lambda: truck.status().feature_level == LEVEL_NEWEST)
         truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0, grace_ms_min=0))
         with running(python, "-Pc", STOPPED_BLOCK, env=variables, stdout=subprocess.PIPE, text=True) as program:
             file = Path(program.stdout.readline().strip())

@@ -15,7 +15,6 @@ import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.shared import SHARED
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import ready_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.apps import refuses
@@ -61,7 +60,6 @@ def site(tmp_path_factory):
         node = lay_out_node(folder, azurite, database)
         stack.enter_context(ready_node([*NODE, node.config, "--bootstrap"], folder / "log", os.environ))
         admin = stack.enter_context(garbagetruck.connect_sync(node.api, token=token("admin"), timeout=30))
-        until(lambda: admin.status().feature_level == LEVEL_NEWEST)
         admin.namespaces.set("default", brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=0))
         until(lambda: '"event": "place_recorded"' in (folder / "log").read_text())
         yield SimpleNamespace(api=node.api, admin=admin, media=media, database=database)

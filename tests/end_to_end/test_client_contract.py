@@ -26,7 +26,6 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.errors import ResourceNotFound
 from garbagetruck.cluster.access.grants import new_token, token_proof
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.v1 import event_pb2, lease_pb2, worker_pb2
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
@@ -92,7 +91,6 @@ def closed(tmp_path_factory):
             with garbagetruck.connect_sync(node["api"], token=TOKEN, timeout=30) as operator:
                 operator.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=0))
                 operator.cleanups.set_fleet_brake(enabled=False)
-                until(lambda: operator.status().feature_level == LEVEL_NEWEST)
                 yield SimpleNamespace(**node, data=data, operator=operator, tls={"authority": data / "tls/api-ca.pem"})
         finally:
             up.terminate()

@@ -116,7 +116,7 @@ async def test_operator_holds_one_file_and_cleans_rest(browser, secured):
             await truck.release((await truck.acquire(name, holder="h", ttl=600, grace=86_400, cleanup=cleanup)).id)
     await browser.sees("5 resources")  # without a reload
     await browser.emulate(360, 740, "dark")
-    for path in *PAGES, *(f"/search?q={quote(name)}" for name in HOSTILE):
+    for path in *PAGES, *(f"/resources?q={quote(name)}" for name in HOSTILE):
         await browser.open(url + path)
         assert await browser.value("[document.documentElement.scrollWidth, document.querySelector('marquee')]") == [
             360,

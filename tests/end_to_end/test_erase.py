@@ -12,7 +12,6 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import steady_cluster
 from tests.support.waiting import until
@@ -36,7 +35,6 @@ def nodes(tmp_path_factory, root):
 @pytest.fixture(scope="module")
 def truck(nodes):
     with garbagetruck.connect_sync(nodes.endpoints, timeout=30) as connected:
-        until(lambda: connected.status().feature_level == LEVEL_NEWEST)
         connected.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
         yield connected
 

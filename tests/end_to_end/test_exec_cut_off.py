@@ -11,10 +11,9 @@ import pytest
 import garbagetruck
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, environment
 from tests.cluster_fixtures.local import LocalCluster
-from tests.support.waiting import eventually, until
+from tests.support.waiting import eventually
 
 long = pytest.mark.long
 SCRIPT = 'touch "$0"; echo $GARBAGETRUCK_LEASE_ID; read line; test -e "$0"'
@@ -73,7 +72,6 @@ async def finish(process):
 def cluster(tmp_path_factory):
     with LocalCluster(tmp_path_factory.mktemp("cut") / "c", nodes=1) as local:
         with garbagetruck.connect_sync(local.endpoints, timeout=30) as operator:
-            until(lambda: operator.status().feature_level == LEVEL_NEWEST)
             operator.namespaces.set("default", cleanup=CleanupSettings(grace_ms_min=0), brake=Brake(enabled=False))
         yield local
 

@@ -117,7 +117,7 @@ def recording(tmp_path):
 @pytest.mark.long
 async def test_i13_bytes_count_once_through_an_election(recording, seed):
     rng = random.Random(seed)
-    sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(2_000)}
+    sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(4_000)}
     for name, size in sizes.items():
         (recording.files / name).write_bytes(bytes(size))
     async with garbagetruck.connect(recording.endpoints, namespace="sized", timeout=60) as truck:

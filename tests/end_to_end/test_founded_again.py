@@ -11,7 +11,6 @@ import tomlkit
 import garbagetruck
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import BUCKETS, ENTRIES_PER_BUCKET, Fence
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
 from tests.support.applications import running
@@ -47,10 +46,8 @@ def connect(node):
 
 
 def cleans_a_temporary_file(node):
-    with connect(node) as truck:
-        until(lambda: truck.status().feature_level == LEVEL_NEWEST)
-        with truck.temp_file(node.root) as file:
-            pass
+    with connect(node) as truck, truck.temp_file(node.root) as file:
+        pass
     until(lambda: not file.path.exists())
 
 

@@ -25,20 +25,15 @@ class Checker:
             self._read()
             return dict(self._events[block])
 
-    def tickets(self):
-        with self._lock:
-            self._read()
-            return set(self._tickets)
-
     def kept(self):
         with self._lock:
             self._read()
             return set(self._kept)
 
-    def excuse(self, *, blocks=(), tickets=()):
-        """These protect nothing any more: their program is killed, or the ticket is lost or ended."""
+    def excuse(self, blocks):
+        """These protect nothing any more, because their program is killed."""
         with self._lock:
-            self._closed |= {*blocks, *tickets}
+            self._closed |= {*blocks}
 
     def check(self):
         """A thing may be given up and deleted during the look, so it counts if it is needed before and after."""

@@ -1,4 +1,4 @@
-"""The production page's cluster, on plain processes. Its root is a small ext4 disk, and its database can be cut off."""
+"""The production page's cluster, on plain processes. Its database can be cut off."""
 
 import json
 import os
@@ -15,11 +15,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.cluster_fixtures.local import STEADY
 from tests.cluster_fixtures.pages import blocks
 from tests.deploy.database import database
-from tests.deploy.files import run
 from tests.deploy.stand_ins import Systemd
 from tests.hosts.relay import Relay
-from tests.integration.cleanup.mounting import Mounts
-from tests.programs import program
 from tests.support.waiting import until
 
 RECOVERY = "docs/operations/disaster-recovery.md"
@@ -87,22 +84,15 @@ class Production(Systemd):
         until(lambda: self.highest("garbagetruck_snapshot_archived_index") >= index, period_s=0.5)
 
 
-def printed_command(text, word):
-    """The command with this word that the product has printed."""
-    commands = [each.strip() for each in re.findall(r"garbagetruck [^`\n]*", text) if word in each]
-    assert commands, f"no command with {word!r} is in:\n{text}"
-    return commands[0]
-
-
 def until_gone(paths, since_s, within_s, what):
     until(lambda: not any(each.exists() for each in paths), since_s + within_s - time.monotonic(), period_s=0.5)
     print(f"MEASURED: {what}: gone in {time.monotonic() - since_s:.0f} s")
 
 
-def restore(site, lost_from, source="Every disk is gone"):
+def restore(site, lost_from):
     """Follow the page up to its `resume`, and return when that was typed."""
     site.wipe(*site.founders)
-    print(report := site.follow(source, page=RECOVERY))
+    print(report := site.follow("Every disk is gone", page=RECOVERY))
     assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
     assert WHEN_TO_RESUME in report
     assert "before you resume" not in report.lower()
@@ -115,16 +105,12 @@ def restore(site, lost_from, source="Every disk is gone"):
 
 
 @contextmanager
-def production(folder, inodes=2_000):
+def production(folder):
     if os.geteuid() != 0:
-        pytest.skip("only root may mount a disk, and name a host")
+        pytest.skip("only root may name a host")
     with ExitStack() as stack:
         address, authority = stack.enter_context(database())
-        mounts = Mounts(folder)
-        stack.callback(mounts.take_down)
         site = stack.enter_context(closing(Production(folder, stack.enter_context(Relay(address)))))
-        run(program("mkfs.ext4"), "-b4096", f"-N{inodes}", "-m0", folder / "disk", f"{inodes * 64 // 2_000}M")
-        mounts._mount("-o", "loop", str(folder / "disk"), str(site.uploads))
         nodes = " ".join(f"--node {each}.example.com" for each in site.founders)
         site.type(f"garbagetruck init production {nodes} --root /srv/uploads")
         for name, namespace in NAMESPACES.items():

@@ -37,11 +37,6 @@ const STEPS = {
     await thing.keep();
     note(block, "kept", { path: thing.path });
   },
-  async keep_as(block, thing) {
-    note(block, "leaving", { path: thing.path }); // it may be renamed
-    await thing.keepAs(`${FOLDER}/${block}.kept`);
-    note(block, "kept", { path: `${FOLDER}/${block}.kept` });
-  },
 };
 
 async function run({ block, call, steps, ticket, path }) {

@@ -40,10 +40,6 @@ async def do(step, block, thing, gate):
         case "keep":
             await thing.keep()
             note(block, "kept", path=str(thing.path))
-        case "keep_as":
-            note(block, "leaving", path=str(thing.path))  # it may be renamed
-            await thing.keep_as(FOLDER / f"{block}.kept")
-            note(block, "kept", path=str(FOLDER / f"{block}.kept"))
 
 
 async def run(truck, session, gate, block, call, steps, ticket=None, path=None):

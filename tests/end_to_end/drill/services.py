@@ -1,13 +1,10 @@
-"""Starts the services on hosts of their own, and plays their customers and their queue."""
+"""Starts the services on hosts of their own, and tells them which blocks to run."""
 
 import itertools
 import json
 import os
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 
 from tests.end_to_end.drill.production import NAMESPACES
@@ -88,7 +85,7 @@ class Service:
         return self._process.poll() is None
 
     def kill(self):
-        self.checker.excuse(blocks=self._blocks)
+        self.checker.excuse(self._blocks)
         with self._process:
             self._process.kill()
 
@@ -105,22 +102,3 @@ class Service:
 
     def take_over(self, upload, *steps):
         return self.open("take_over", *steps, ticket=upload.ticket)
-
-
-@contextmanager
-def repeating(period_s, *actions):
-    """Repeat the actions on a thread. Their failure is raised at the end."""
-    done = threading.Event()
-
-    def repeat():
-        while not done.wait(period_s):
-            for action in actions:
-                action()
-
-    with ThreadPoolExecutor(1) as pool:
-        repeated = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            done.set()
-        repeated.result()
