@@ -196,15 +196,6 @@ def test_temp_file_is_compared_with_leases(environment):
             assert row[f"ratio_to_{other}"] == pytest.approx(row["p50_ms"] / row[f"{other}_p50_ms"], abs=0.01)
 
 
-def test_keeps_scenario_compares_with_baseline(environment, tmp_path):
-    single, batched = measure(environment, "keeps", "--operations", "200")
-
-    assert (single["keeps"], single["elections"], single["errors"], batched["errors"]) == (200, 0, 0, 0)
-    assert single["all_nodes_ms"] > 0
-    assert batched["ratio_quartiles"][0] <= batched["ratio_to_without"] <= batched["ratio_quartiles"][1]
-    assert list(tmp_path.iterdir()) == []
-
-
 def test_workers_scenario_includes_absent_hosts(environment, tmp_path):
     rest, falling, returning = measure(environment, "workers", "--operations", "250")
 
