@@ -49,18 +49,18 @@ TRIED_BY = {
     ("After the lease has",): "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
     ("Its file stays, because", "The extra hour also"): (
         "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
-        " i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing"
+        " i18_silent_holder_keeps_its_lease_for_an_hour i18_silence_loses_nothing"
         " i18_cut_off_command_keeps_its_file"
     ),
-    ("A running program",): "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
+    ("A running program",): "i15_files_survive_outage_of_two_ttls i15_open_block_resumes_after_long_restore",
     ("If the cluster is running", "If the program reconnects", "The cluster allows this"): (
         "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
     ),
     ("On a local Linux", "A locked file is"): (
-        "i18_run_locks_its_folder i18_lock_of_another_user_counts i18_lock_outlasts_the_lease"
+        "i18_run_locks_its_folder i18_lock_of_another_user_in_a_container_counts i18_lock_outlasts_the_lease"
     ),
     ("There is no extra", "In these two cases", "Time during which the"): (
-        "exit_and_session_without_a_stream_expire_at_their_ttl i15_files_survive_rolling_restart"
+        "exit_and_session_without_a_stream_expire_at_their_ttl i7_i8_cluster_time_stops_in_an_outage"
         " i15_files_survive_certificate_expiry"
     ),
     ("The call returns a", "The program that receives"): (
@@ -164,7 +164,7 @@ TRIED_BY = {
         "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"
     ),
     ("Files, S3 objects, database", "For example, deleting a"): (
-        "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator"
+        "i13_worker_answer_decides_outcome nodes_follow_swapped_root_symlink"
     ),
 }
 """How the sentences of one promise begin -> its tests, without `test_`."""

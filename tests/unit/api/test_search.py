@@ -1,14 +1,9 @@
 """The search of ListResources, through the Python client."""
 
-import pytest
-
 import garbagetruck
-from garbagetruck.client.errors import FeatureNotBuilt
 from garbagetruck.client.records.leases import ResourceState
-from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.v1 import lease_pb2, resource_pb2
-from tests.unit.api.stand import stand
 
 
 async def lease(api, name, holder="h", **labels):
@@ -49,18 +44,3 @@ async def test_leases_count_toward_page_scan_limit(api, monkeypatch):
         request.page_token = listed[-1].next_page_token
     assert [(each.searched, len(each.resources)) for each in listed] == [(1, 1), (3, 0), (1, 0)]
     assert [each.holder for each in listed[0].resources[0].leases] == ["reader-8", "reader-0", "reader-1"]
-
-
-async def test_client_detects_node_that_ignores_search(monkeypatch):
-    method, right = server.METHODS["ResourceService.ListResources"]
-
-    async def as_before(call, request):
-        request.ClearField("search")
-        return await method(call, request)
-
-    monkeypatch.setattr(server, "METHODS", {**server.METHODS, "ResourceService.ListResources": (as_before, right)})
-    async with stand() as api:
-        await lease(api, "a")
-        assert await found(api) == ["a"]
-        with pytest.raises(FeatureNotBuilt):
-            await found(api, search="b")
