@@ -2,7 +2,7 @@
 
 A *given* address was passed to `connect`. A *learned* address comes from the cluster's list of members.
 
-The package exports `Connection`, and the `Reply` and `Incarnation` of its responses. Its modules are:
+The modules are:
 
 - `connection`: sends a call, and retries it on other nodes.
 - `endpoints` and `members`: the gRPC channels to the configured nodes, and the discovery of further nodes.
@@ -12,5 +12,3 @@ The package exports `Connection`, and the `Reply` and `Incarnation` of its respo
 - `portal` and `process`: run the client's background thread, and handle forks.
 - `outage`, `probe` and `postponed`: detect an outage, poll for its end, and queue calls until then.
 """
-
-from garbagetruck.client.connection.connection import *  # noqa: F403  # Earlier releases defined these names here.
