@@ -45,6 +45,7 @@ from garbagetruck.cluster.machine.records import (
     validation,
 )
 from garbagetruck.cluster.machine.records.endings import Ending
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     Batch,
     ClientOperation,
@@ -83,7 +84,7 @@ class Machine(Queries):
     `level` is the highest feature level that this node can read: see `records/features.py`.
     """
 
-    def __init__(self, state: State | None = None, *, level: int = features.LEVEL_NEWEST) -> None:
+    def __init__(self, state: State | None = None, *, level: int = LEVEL_NEWEST) -> None:
         super().__init__(state if state is not None else State())
         self.level = level
         self.restore(self._state)
@@ -151,7 +152,7 @@ class Machine(Queries):
     @override
     def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
         """Return a refusal if the cluster or this node cannot read one of these operations yet, or else None."""
-        if self._state.level_used == features.LEVEL_NEWEST:
+        if self._state.level_used == LEVEL_NEWEST:
             return None
         needed = features.required_batch_format(operations)
         refusal = None if needed <= self._state.level_used else super().check_feature_level(operations)

@@ -43,7 +43,8 @@ from garbagetruck.cluster.machine.records import (
     sentences,
 )
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.snapshots import chunk_format
 from garbagetruck.cluster.machine.snapshots.chunk_format import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_time_unknown

@@ -90,6 +90,7 @@ class Health:
         """Return a message for each reason why the node is not ready. The result is empty if the node is ready."""
         status = self.log.status
         lag_entries = status.commit_index - self.applier.applied_index
+        gate_reason = self.gate.reason_closed()
         conditions = (
             (self.draining, "the node is shutting down"),
             (status.leader is None, "no leader is known"),
@@ -100,7 +101,7 @@ class Health:
             (lag_entries > LAG_ENTRIES_MAX, f"{lag_entries} committed entries are not applied yet"),
             (self.stuck_checks > STUCK_CHECKS_MAX, "writes to the data disk hang"),
             (not self.enrolment.complete, "the cluster does not have this node's record yet"),
-            (not self.gate.is_open(), self.gate.reason_closed()),
+            (bool(gate_reason), gate_reason),
             (self.connecting, "the other nodes are still connecting"),
         )
         return tuple(reason for applies, reason in conditions if applies)

@@ -26,8 +26,9 @@ from garbagetruck.cluster.machine.records import (
     Resource,
     codec,
 )
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format, required_feature_level
+from garbagetruck.cluster.machine.records.features import required_batch_format, required_feature_level
 from garbagetruck.cluster.machine.records.forms import to_short_verdict_form
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,

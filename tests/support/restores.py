@@ -1,7 +1,7 @@
 """Restores the machine of a `MachineDriver` from its own state."""
 
 from garbagetruck.cluster.machine.records import MemberRecord, Succession
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import restored, state_of
 

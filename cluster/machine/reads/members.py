@@ -6,6 +6,7 @@ from operator import attrgetter
 from garbagetruck.cluster.machine import digests
 from garbagetruck.cluster.machine.records import DigestNote, MemberRecord, MemberRole, features
 from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.levels import LEVEL_OLDEST
 from garbagetruck.cluster.machine.records.operations import Operation
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.state import compute_digest
@@ -76,7 +77,7 @@ class MemberQueries(StateReader):
         Call this before the operations enter the log, because a member that cannot read an operation would stop at that
         log entry.
         """
-        if features.required_batch_format(operations) == features.LEVEL_OLDEST:
+        if features.required_batch_format(operations) == LEVEL_OLDEST:
             return None
         members = tuple(self._state.members.values())
         used = self._state.level_used

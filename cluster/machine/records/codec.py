@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from garbagetruck.cluster.machine.records import features, forms
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_OLDEST
 from garbagetruck.cluster.machine.records.operations import (
     Batch,
     CreateCluster,
@@ -130,7 +130,7 @@ def _lowest_batch_format(used_forms: Sequence[forms.Form], operations: Sequence[
     This returns the same as `features.required_batch_format`, but is faster. For most operations, the form in which
     they are encoded already determines the version, so their fields do not have to be inspected.
     """
-    batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
+    batch_format = features.Features.time_of_day.level if unix_ms else LEVEL_OLDEST
     for form in used_forms:
         if form.kind in features.LEVEL_BY_VALUE:
             levels = [features.level_required_by_values(each) for each in operations if type(each) is form.kind]

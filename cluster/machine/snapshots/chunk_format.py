@@ -27,7 +27,7 @@ from garbagetruck.cluster.machine.records import (
     TimeNote,
 )
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.state import State
 
 

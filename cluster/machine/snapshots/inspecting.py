@@ -11,7 +11,7 @@ from operator import add
 from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.reads import Holdings, Queries
 from garbagetruck.cluster.machine.records.codec import Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.snapshots import chunk_format, loading
 from garbagetruck.cluster.machine.snapshots.chunk_format import ChunkKind, Header, Row
 from garbagetruck.cluster.machine.snapshots.loading import Loader

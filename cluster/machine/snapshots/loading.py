@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.records import (
     Tombstone,
 )
 from garbagetruck.cluster.machine.records.codec import Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.snapshots import chunk_format
 from garbagetruck.cluster.machine.snapshots.chunk_format import NAMES, SCALARS, ChunkKind, Header, Row
 from garbagetruck.cluster.machine.state import State, compute_digest

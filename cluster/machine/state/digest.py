@@ -3,7 +3,8 @@
 import msgspec
 import xxhash
 
-from garbagetruck.cluster.machine.records import HISTORY_MIB_DEFAULT, features
+from garbagetruck.cluster.machine.records import HISTORY_MIB_DEFAULT
+from garbagetruck.cluster.machine.records.levels import LEVEL_OLDEST
 from garbagetruck.cluster.machine.state.state import State
 
 
@@ -37,7 +38,7 @@ def _list_later_fields(state: State) -> list[object]:
     """Return the fields that later feature levels added, without those that are unset. Their order is format."""
     as_maps = state.features.holder_maps
     fields: list[object] = []
-    if state.level_used > features.LEVEL_OLDEST:
+    if state.level_used > LEVEL_OLDEST:
         fields += [state.level_used, state.skipped]
     if state.quarantine is not None:
         fields.append(state.quarantine)

@@ -75,6 +75,7 @@ from garbagetruck.cluster.machine.records import (
     features,
 )
 from garbagetruck.cluster.machine.records.endings import Ending, were_all_leases_released
+from garbagetruck.cluster.machine.records.levels import LEVEL_OLDEST
 from garbagetruck.cluster.machine.records.operations import PendingVerdict
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state.indexes import (
@@ -183,7 +184,7 @@ class State:
 
     def __init__(self) -> None:
         self.bounds = Bounds()
-        self.features = features.for_level(features.LEVEL_OLDEST)
+        self.features = features.for_level(LEVEL_OLDEST)
         """The features that are enabled by the highest feature level applied so far.
 
         A node must support that level to read this state.

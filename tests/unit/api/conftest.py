@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from tests.unit.api.stand import Stand, stand
 
 

@@ -25,7 +25,7 @@ from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import CleanupResolver, Consistency, Header, PeerUnreachable, ReadView
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CleanupSpec, MemberRecord, codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.open_streams import OpenStreams, Sighting

@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.lease import derive_item_request_id, keep_alive
 from garbagetruck.cluster.gateway import Consistency
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.v1 import cleanup_spec_pb2, header_pb2, lease_pb2, resource_pb2, session_pb2
 from tests.unit.api.stand import Stand, Told, refusal
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import grpc
 
 from garbagetruck.cluster.errors import TransferFailed
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import SettleMember
 from garbagetruck.v1 import cluster_pb2
 from tests.unit.api.stand import INVALID, Stand, refusal

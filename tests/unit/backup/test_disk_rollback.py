@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.backup.archiving.archiver import format_rollback_message
 from garbagetruck.cluster.machine.pauses import pause_cleanups, resume_cleanups
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import PauseCleanups, ResumeCleanups
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Span

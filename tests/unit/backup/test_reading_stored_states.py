@@ -23,7 +23,7 @@ from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.cluster.machine.records import Session
 from garbagetruck.cluster.machine.records.codec import encode_batch
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import AcquireLease, Batch
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from garbagetruck.chaos.processes.cluster import Cluster, Node
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.v1.cluster_pb2 import ClusterStatus
 
 

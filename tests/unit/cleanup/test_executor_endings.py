@@ -18,7 +18,7 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.codec import decode_batch, encode_batch, encode_operations
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, ClaimCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, FleetBrake, FleetSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import NoteStreamClosed, SetFleetBrake
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from tests.support import integrity

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records import Succession, codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, Operation
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.restoring import begin_incarnation

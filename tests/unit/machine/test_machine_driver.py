@@ -3,7 +3,8 @@
 import pytest
 
 from garbagetruck.cluster.machine.records import FleetSettings
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, LEVEL_OLDEST, required_batch_format
+from garbagetruck.cluster.machine.records.features import required_batch_format
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_OLDEST
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from tests.support.machine_driver import STORIES_MS, MachineDriver
 

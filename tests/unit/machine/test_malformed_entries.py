@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.records import ReportResult, codec
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.support import integrity

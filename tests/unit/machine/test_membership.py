@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.records import Bounds, EventType, MemberRecord, MemberRole, codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     Batch,
     CreateCluster,

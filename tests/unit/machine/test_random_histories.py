@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import EnterEpoch, ResumeCleanups
 from garbagetruck.cluster.machine.state.indexes import timers
 from tests.unit.machine.replicas import Replicas

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.machine.records import Bounds, CleanupSettings, EventType, ResourceState, codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused

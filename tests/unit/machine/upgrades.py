@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.backlog import has_backlog
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import LaterEntry, Succession, codec, features
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import EnterEpoch, RegisterMember, ResumeCleanups
 from garbagetruck.cluster.machine.snapshots import capturing, chunk_format
 from tests.support import integrity

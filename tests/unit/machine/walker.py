@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.records import (
     RowBatchReport,
     StoreRecord,
 )
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,

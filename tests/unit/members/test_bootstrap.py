@@ -12,7 +12,8 @@ from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_feature_level
+from garbagetruck.cluster.machine.records.features import required_feature_level
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import (
     AddMember,
     AdoptLevel,

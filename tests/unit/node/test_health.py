@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 
 def health_under(leader):
     log = SimpleNamespace(status=SimpleNamespace(leader=leader, commit_index=7))
-    gate = SimpleNamespace(is_open=lambda: True, reason_closed=str)
+    gate = SimpleNamespace(reason_closed=str)
     return Health(log, SimpleNamespace(applied_index=7), SimpleNamespace(complete=True), gate, can_reach=bool)
 
 

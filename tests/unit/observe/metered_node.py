@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from garbagetruck.cluster.errors import NotSealed
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import codec
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from tests.unit.observe.node import a_node

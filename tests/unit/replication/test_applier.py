@@ -14,7 +14,7 @@ from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records import EventType
 from garbagetruck.cluster.machine.records.codec import encode_batch
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, NoteDigest
 from garbagetruck.cluster.raft.log import Entry, LogStatus, Role
 from garbagetruck.cluster.replication.applier import SLICE_NS_MAX, Applier

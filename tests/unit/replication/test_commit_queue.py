@@ -9,7 +9,7 @@ from garbagetruck.cluster.config.settings import QueueSection
 from garbagetruck.cluster.errors import FeatureNotEnabled, NotLeader, NotSealed, OutcomeUnknown, Overloaded, StorageLow
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.records.codec import encode_batch, encode_operations
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, NoteDigest, RenewLeases
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, LeasesRenewed
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX

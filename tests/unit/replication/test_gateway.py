@@ -11,7 +11,7 @@ from garbagetruck.cluster.errors import Draining, NoLeader, StorageLow, Transfer
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.machine.records.codec import decode_outcomes, encode_operations
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import AcquireLease, AddMember, RegisterMember
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, Refused
 from garbagetruck.cluster.replication.peers.wire import (

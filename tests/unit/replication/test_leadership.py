@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.config.settings import ClockSection
 from garbagetruck.cluster.machine.records import LeaseState
 from garbagetruck.cluster.machine.records.codec import encode_batch
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, RenewLeases
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
 from garbagetruck.cluster.replication.leadership import DEADLINE_TICK_MS_MIN

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import CloseSession, NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, SessionClosed
 from tests.support import integrity

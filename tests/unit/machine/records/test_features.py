@@ -8,6 +8,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CleanupSettings, MemberRecord, ReportResult, codec, features, forms
 from garbagetruck.cluster.machine.records.codec import FormatTooNew
 from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST, LEVEL_OLDEST, NAMES
 from garbagetruck.cluster.machine.records.operations import (
     AdoptLevel,
     Batch,
@@ -29,7 +30,7 @@ from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, 
 
 NOTE = NoteDigest(4, 7)
 NAME = NameIncarnation("0123abcd")
-OLDEST, NEWEST = features.LEVEL_OLDEST, features.LEVEL_NEWEST
+OLDEST, NEWEST = LEVEL_OLDEST, LEVEL_NEWEST
 
 
 def member(name: str, level: int) -> MemberRecord:
@@ -48,7 +49,7 @@ def cluster(*levels: int, machine: Machine | None = None) -> MachineDriver:
 
 def test_every_form_and_feature_has_named_level() -> None:
     since = [each for each in vars(Features).values() if isinstance(each, features.Since)]
-    assert {each.level for each in (*forms.FORMS, *since)} == set(features.NAMES) == set(range(OLDEST, NEWEST + 1))
+    assert {each.level for each in (*forms.FORMS, *since)} == set(NAMES) == set(range(OLDEST, NEWEST + 1))
 
 
 @pytest.mark.parametrize(("levels", "level"), [((1, 1, 1), 1), ((2, 2, 1), 1), ((2, 0, 2), 1), ((2, 2, 2), 2)])

@@ -12,7 +12,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.machine.records import Bounds, BrakeSettings, CleanupSettings, ReportResult, Resource
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason
 from garbagetruck.cluster.machine.snapshots import capturing, chunk_format, loading
 from garbagetruck.cluster.machine.snapshots.chunk_format import ChunkKind

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Wait
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.records import DUE, TICKET_HOLDER
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from tests.support import integrity
 from tests.support.machine_driver import file
