@@ -119,6 +119,7 @@ async def test_undo_restores_over_1000_objects(prepared, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("store", ["none on MinIO"], indirect=True)
 async def test_erasure_removes_only_hidden_versions(prepared, tmp_path):
     bucket, handler = prepared
 
