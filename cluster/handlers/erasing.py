@@ -6,7 +6,7 @@ An erasure itself is an ordinary cleanup, whose `ObserveCall` and `CleanupCall` 
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 
-from garbagetruck.base.traces import Traces as Traces  # noqa: PLC0414 - handlers import it from here
+from garbagetruck.base.traces import Traces
 
 
 @runtime_checkable

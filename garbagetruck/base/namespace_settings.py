@@ -51,11 +51,6 @@ class Setting:
 
     It is empty for the first settings, which are stored in their sections. The format of a section cannot grow.
     """
-    level: int | None = None
-    """The feature level that the setting needs. Below it, a node reports no value, and the client refuses to set one.
-
-    The client has to check, because an older node would ignore the field.
-    """
 
     @property
     def section(self) -> str:
@@ -121,7 +116,6 @@ SETTINGS = (
         help="How long to wait for a silent holder; 0 is off.",
         has_column=True,
         stored_as="silence_wait_ms",
-        level=11,
     ),
     Setting(
         name="cleanup.scratch_grace_ms",
@@ -132,7 +126,6 @@ SETTINGS = (
         help="A shorter grace for temporary files that were released and never shared.",
         has_column=True,
         stored_as="scratch_grace_ms",
-        level=11,
     ),
     Setting(
         name="cleanup.attempts_max",
@@ -196,7 +189,6 @@ SETTINGS = (
         flag="--brake-wait-max",
         help="How long the brake waits for the holders.",
         stored_as="brake_wait_ms_max",
-        # It has no `level`: a node always reports it, and only the machine refuses it below level 7.
     ),
 )
 """All settings, in the order of `namespace set --help`."""

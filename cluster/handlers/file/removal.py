@@ -47,7 +47,6 @@ import hashlib
 import os
 import stat
 from dataclasses import replace
-from os import getxattr, listxattr
 from pathlib import Path
 from typing import NoReturn
 
@@ -845,7 +844,7 @@ def _reject_file_with_newer_token(descriptor: int, token: int) -> None:
     # `fgetxattr` does not accept an O_PATH descriptor, but the descriptor's path under /proc reaches the same file.
     path = f"/proc/self/fd/{descriptor}"
     try:
-        stamp = getxattr(path, STAMP)
+        stamp = os.getxattr(path, STAMP)
     except PermissionError as error:
         if STAMP not in _list_attributes(path):
             return
@@ -867,7 +866,7 @@ def _reject_file_with_newer_token(descriptor: int, token: int) -> None:
 def _list_attributes(path: str) -> list[str]:
     """Return the names of a file's extended attributes. Unlike reading their values, this needs no read permission."""
     try:
-        return listxattr(path)
+        return os.listxattr(path)
     except OSError as error:
         if error.errno in _NO_STAMP:
             return []
