@@ -10,7 +10,6 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from os import setxattr
 from pathlib import Path
 
 from garbagetruck.chaos.history import NEVER_NS, Gone, History, Left, Written
@@ -60,7 +59,7 @@ class ObjectFolder:
         draft.write_text(f"{object_id} under lease {lease_id}\n", encoding="utf-8")
         # Without extended attributes, no token is stored, and the handler can only compare the file's identity.
         with contextlib.suppress(OSError):
-            setxattr(str(draft), TOKEN_ATTRIBUTE, str(token).encode())
+            os.setxattr(str(draft), TOKEN_ATTRIBUTE, str(token).encode())
         status = draft.stat()
         before_ns = self._now_ns()
         try:

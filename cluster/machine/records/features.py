@@ -1,7 +1,6 @@
 """Defines the feature levels, which ensure that the cluster uses a feature only once every member supports it.
 
-Only this module, `forms` and the table of a namespace's settings know which level introduced which feature. All other
-code checks a named attribute of `Features`.
+Only this module and `forms` know which level introduced which feature. The rules check a named attribute of `Features`.
 
 Invariants:
 - Each member announces its level in its record, and the cluster's level is the lowest among the members that vote. It
