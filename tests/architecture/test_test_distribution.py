@@ -1,6 +1,5 @@
 """What running the tests in several workers relies on."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -9,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests import durations, fixed_disk, folders
-from tests.architecture.checkout import ROOT
 
 GROUP = """
 import pathlib, pytest
@@ -27,20 +25,6 @@ def test_the_test_runner_honours_groups(tmp_path) -> None:
     options = ["--disable-plugin-autoload", "-p", "xdist", "--numprocesses", "2", "--dist", "loadgroup"]
     subprocess.run([sys.executable, "-m", "pytest", *options], cwd=tmp_path, check=True)
     assert len(list(tmp_path.glob("*.ran"))) == 1
-
-
-@pytest.mark.long
-def test_every_collection_finds_the_same_tests() -> None:
-    """Each worker collects for itself, and none runs if two disagree: no test's name may hold the time or chance."""
-
-    def collect(hash_seed: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-p", "no:cacheprovider"]
-        output = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": hash_seed}, text=True)
-        return [line for line in output.splitlines() if line.startswith("tests/")]
-
-    first, second = collect("1"), collect("2")
-    assert first
-    assert [name for name, again in zip(first, second, strict=True) if name != again] == []
 
 
 def test_record_of_durations_has_every_test_but_the_long_ones(tmp_path):

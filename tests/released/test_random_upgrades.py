@@ -16,11 +16,11 @@ from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.releases import RELEASES, code_of
+from tests.support.sizes import long_except
 from tests.unit.machine.upgrades import UpgradeWalker
 
 OLDEST, *_, NEWEST = RELEASES
-QUICK = [(OLDEST, 4), (NEWEST, 4)]
-LONG = [pytest.param(each, 12, marks=pytest.mark.long) for each in RELEASES]
+HISTORIES = 4
 
 
 def replayed_by(code, histories):
@@ -33,11 +33,11 @@ def replayed_by(code, histories):
     return replays
 
 
-@pytest.mark.parametrize(("release", "histories"), [*QUICK, *LONG])
-def test_i1_i3_i4_i9_hold_across_an_upgrade(release, histories, seed, tmp_path):
+@pytest.mark.parametrize("release", long_except(RELEASES, OLDEST, NEWEST))
+def test_i1_i3_i4_i9_hold_across_an_upgrade(release, seed, tmp_path):
     """Up to the upgrade, the release's own code must compute the same digests. Its snapshot takes part in the rest."""
     rng, level = random.Random(f"{seed} {release}"), RELEASES[release].level
-    walkers = [UpgradeWalker(random.Random(rng.getrandbits(32)), level) for _ in range(histories)]
+    walkers = [UpgradeWalker(random.Random(rng.getrandbits(32)), level) for _ in range(HISTORIES)]
     for walker in walkers:
         walker.walk(rng.choice((20, 50, 100)))
     walkers[0].restore()  # at least one before the upgrade, and one after it

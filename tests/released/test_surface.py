@@ -32,6 +32,7 @@ def test_released_names_exist_or_are_in_the_changelog():
     released = json.loads(Path(__file__).with_name(NEWEST).joinpath("surface.json").read_text())
     news, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {RELEASES[NEWEST].version}")
     assert heading
+    news = news.partition("\n### Upgrading from a version before")[0]  # those steps name much that still exists
     today, excused = surface(), set(re.findall(r"[\w-]+", news)) | set(re.findall(r"[\w.]*\w", news))
     # An owner that has gone is itself one of the names of another.
     gone = {owner: set(names.split()) - today[owner] - excused for owner, names in released.items() if owner in today}
