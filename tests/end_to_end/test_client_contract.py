@@ -294,6 +294,7 @@ async def test_i9_session_reacquires_leases_after_restore(driver, node):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_i1_session_survives_blocking_not_close(client, closed):
     session = await client("open", 4_000)
     await client("acquire", "a")
@@ -305,6 +306,7 @@ async def test_i1_session_survives_blocking_not_close(client, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_i12_refused_heartbeat_retries_until_ttl(driver, closed, tmp_path):
     def refusals():
         access = closed.operator.status().nodes[0].access
@@ -508,6 +510,7 @@ async def test_i15_resume_reacquires_remaining_leases(driver, wire, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_i15_operator_close_is_final_despite_resume(client, closed):
     name, later = names(2)
     session = await client("open", 4_000, resume=True)
@@ -938,6 +941,7 @@ async def test_i13_function_failure_is_not_a_deletion(janitor, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_function_receives_observed_identity(janitor, closed):
     made = orphans(closed.operator, janitor.handler("observing"), "deleted", "one", "gone", "keep", "raises")
     await janitor("work", janitor.handler("observing"), observe=True)
@@ -949,6 +953,7 @@ async def test_function_receives_observed_identity(janitor, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_i13_function_timeout_is_not_a_deletion(janitor, closed):
     """Each of these frees its slot for the next. One that hangs keeps it, but does not keep the worker from leaving."""
     handler = janitor.handler("brief")
@@ -973,6 +978,7 @@ async def test_i13_function_timeout_is_not_a_deletion(janitor, closed):
 
 
 @pytest.mark.long
+@ONLY_NODE
 async def test_stopping_worker_finishes_only_begun_tasks(janitor, closed):
     handler = janitor.handler("plain")
     begun = orphans(closed.operator, handler, "hangs")

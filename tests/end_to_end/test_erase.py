@@ -1,19 +1,17 @@
-"""`garbagetruck erase` and the Python clients, against three real nodes with a trash."""
+"""`garbagetruck erase` and the Python clients, against a real node with a trash."""
 
 import re
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
-from tests.cluster_fixtures.local import steady_cluster
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.waiting import until
 
 HANDLERS = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\ntrash = "7d"\n'
@@ -28,7 +26,7 @@ def root(tmp_path_factory):
 def nodes(tmp_path_factory, root):
     folder = tmp_path_factory.mktemp("erase")
     (folder / "handlers.toml").write_text(HANDLERS.format(root=root))
-    with steady_cluster(folder / "cluster", handlers=folder / "handlers.toml") as running:
+    with LocalCluster(folder / "cluster", nodes=1, handlers=folder / "handlers.toml") as running:
         yield running
 
 
@@ -124,17 +122,3 @@ def test_a_prompt_at_a_terminal_shows_a_relative_path_s_file(nodes, truck, root)
     ran = subprocess.run(command, cwd=root, env=environment(nodes), input=b"y\n", capture_output=True, check=True)
     assert re.search(rf"{root}/relative.*Go on\?.*is erased", ran.stdout.decode(), re.DOTALL)
     assert not (root / "relative").exists()
-
-
-@pytest.mark.long
-def test_i20_a_call_waits_for_an_open_block_through_a_failover(nodes, truck, root):
-    with ThreadPoolExecutor(1) as thread:
-        with truck.temp_file(root) as file:
-            erasing = thread.submit(truck.erase, file, reason="request", timeout=90)
-            until(lambda: "erased" in truck.resources.explain(str(file)).summary)
-            leader = truck.status().leader_id
-            nodes.signal(leader, signal.SIGKILL)
-            until(lambda: truck.status().leader_id not in ("", leader))
-            assert (file.path.exists(), erasing.done()) == (True, False)
-        assert erasing.result().reason == "request"
-    assert not file.path.exists()

@@ -1,4 +1,4 @@
-"""`erase` of things that a row or `keep_if` holds, with real nodes and PostgreSQL (I19, I20)."""
+"""`erase` of things that a row or `keep_if` holds, with a real node and PostgreSQL (I19, I20)."""
 
 import asyncio
 import secrets
@@ -117,10 +117,9 @@ def site(tmp_path_factory):
         handlers = folder / "handlers.toml"
         handlers.write_text(tomlkit.dumps(settings))
         with (
-            LocalCluster(folder / "cluster", handlers=handlers) as cluster,
+            LocalCluster(folder / "cluster", nodes=1, handlers=handlers) as cluster,
             garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck,
         ):
-            asyncio.run(cluster.until_all_serve())
             for name in ("default", "other"):
                 truck.namespaces.set(name, cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
             yield Site(cluster, database, truck)

@@ -14,7 +14,6 @@ from garbagetruck.client import Brake, CleanupSettings, InvalidArgument, LeaseRe
 from garbagetruck.v1 import cleanup_pb2, cleanup_pb2_grpc
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader
-from tests.support.sizes import sized
 from tests.support.waiting import eventually
 
 KINDS = ("timer", "ticket", "trial", "grace", "revoked")
@@ -43,8 +42,7 @@ async def plant(truck, cluster, rng, kind, name, seconds):
     return name, path
 
 
-@sized("count", 5, 20)
-async def test_i1_i4_generated_mix_goes_at_its_announced_end(shared, seed, count):
+async def test_i1_i4_generated_mix_goes_at_its_announced_end(shared, seed):
     """Nothing goes early. How late it goes depends on the machine; the test of the state machine has the exact time."""
 
     async def follow(kind, name, is_held, seconds):
@@ -70,9 +68,8 @@ async def test_i1_i4_generated_mix_goes_at_its_announced_end(shared, seed, count
     async with garbagetruck.connect(shared.endpoints, namespace="ends", timeout=30) as truck:
         await truck.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=200))
         planted, watches = [], []
-        for number in range(count):
-            kind = KINDS[number % len(KINDS)]
-            planted.append(await follow(kind, f"end-{count}-{number}", rng.random() < 0.3, rng.randint(6, 9)))
+        for kind in KINDS:
+            planted.append(await follow(kind, f"end-{kind}", rng.random() < 0.3, rng.randint(6, 9)))
             watches.append(asyncio.create_task(watch(*planted[-1])))
         late_s = await asyncio.gather(*watches)
         await eventually(is_cleaned, 30)

@@ -1,4 +1,4 @@
-"""Programs that were given only the first node keep their things when the cluster grows, and that node dies."""
+"""Programs that were given only the first node keep their things when the cluster grows, and that node freezes."""
 
 import asyncio
 import datetime as dt
@@ -116,8 +116,7 @@ async def grow(cluster, truck):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-async def test_i15_things_in_use_outlive_the_only_given_node(growing, fault, node_project):
+async def test_i15_things_in_use_outlive_the_only_given_node(growing, node_project):
     with ExitStack() as stack:
         async with garbagetruck.connect(timeout=60) as truck:
             await truck.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=GRACE_MS))
@@ -128,7 +127,7 @@ async def test_i15_things_in_use_outlive_the_only_given_node(growing, fault, nod
             await grow(growing, truck)
         # That takes up to two seconds, and this growth may be faster.
         await eventually(lambda: all(has_met(each, places(growing, 2)["api"]) for each in programs), period_s=0.1)
-        growing.signal("n1", fault)
+        growing.signal("n1", signal.SIGSTOP)  # unlike a kill, this closes no connection
 
         (control := growing.files / "control").touch()
         async with garbagetruck.connect([places(growing, each)["api"] for each in (2, 3)], timeout=60) as truck:

@@ -20,7 +20,7 @@ from tests.unit.client.fake_cluster import FakeClock
 
 
 async def test_i1_blocked_event_loop_loses_no_lease(shared, monkeypatch):
-    """The test moves the client's clock. test_client_contract.py has the long form, with a real TTL."""
+    """The test moves the client's clock."""
     monkeypatch.setattr("garbagetruck.client.session.heartbeat.CLOCK_CHECK_S_MAX", 0.01)
     clock = FakeClock()
     async with (
