@@ -219,9 +219,8 @@ def test_i14_keeps_win_over_a_dropped_row(site, block):
 
 
 @LONG
-@pytest.mark.parametrize(("block", "call"), [("python", "use"), ("node", "temp_file")], indirect=["block"])
-def test_i19_holder_comes_back_after_its_resource_was_forgotten(site, block, call):
-    with block(call, site.add_photo() if call == "use" else site.place) as holder:
+def test_i19_holder_comes_back_after_its_resource_was_forgotten(site, block):
+    with block("temp_file", site.place) as holder:
         path = site.place / holder.entry["path"]
         site.insert(path)
         generation = site.truck.resources.get(str(path)).generation

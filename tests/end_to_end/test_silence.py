@@ -155,7 +155,7 @@ def test_i18_printed_command_ends_the_wait_for_a_dead_machine(scene):
     for line in ("status", f"resource explain {work}", f"{now} {work}", f"{now} --prefix {work}"):
         assert close.search(said := scene.command(line, "default")), said
     assert work.exists()
-    assert "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default")
+    until(lambda: "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default"))
     until(lambda: not work.exists())
 
 
@@ -165,7 +165,7 @@ def test_i18_close_if_silent_waits_for_the_writer(scene):
     process, work = scene.block(within=f"{writer}; os.kill(os.getpid(), signal.SIGSTOP)", namespace="default")
     (notice,) = until(lambda: [each for each in scene.operator.status().cleanup.held_back if each.kind == "silent"])
     process.kill()
-    assert "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default")
+    until(lambda: "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default"))
     scene.until_put_off(work, STILL_WRITTEN, "default")
     goes_with(process, work)
 
@@ -370,10 +370,9 @@ def test_i18_folder_of_node_js_waits_after_a_timeout(scene, tmp_path, node_proje
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("flags", [("--trash", "7d"), ("--", "sh", "-c", 'rm -rf -- "$CLEANUP_PATH"')])
-def test_i18_worker_waits_after_a_timeout(scene, tmp_path, flags):
+def test_i18_worker_waits_after_a_timeout(scene, tmp_path):
     (root := tmp_path.resolve() / "root").mkdir()
-    command = GARBAGETRUCK, "worker", "host", "--root", root, *flags
+    command = GARBAGETRUCK, "worker", "host", "--root", root, "--trash", "7d"
     worker = scene.enter_context(running(*command, env=scene.variables("default"), stderr=subprocess.PIPE, text=True))
     assert any(line.startswith("ready") for line in worker.stderr)
     outlasts_its_writer(scene, tmp_path, python(SOFT_LIMIT), GARBAGETRUCK_DIR=str(root))

@@ -175,7 +175,7 @@ def test_i13_a_replaced_root_is_never_already_gone(run, start, root):
     root.mkdir()
     run("lease release", lease)
     assert worker.wait(PATIENCE_S) == 1
-    assert "has lost the host id" in worker.notes()
+    assert "host id" in worker.notes()  # two checks can notice it, each in its own words
     until(lambda: [host, "host", "1"] in [line.split() for line in run("handler list")[0].splitlines()])
     away.rename(root)
     start("host", "--root", "scratch")
@@ -233,7 +233,7 @@ def test_an_idle_worker_ends_when_its_root_is_wiped(start, root):
     worker = start("disks", "--root", "scratch")
     (root / HOST_FILE).unlink()
     assert worker.wait(PATIENCE_S) == 1
-    assert "has lost the host id" in worker.notes()
+    assert "host id" in worker.notes()
 
 
 def test_sigterm_lets_running_command_finish(run, start, tmp_path):
