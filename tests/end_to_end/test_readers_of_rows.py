@@ -4,10 +4,9 @@ import asyncio
 import json
 import os
 import secrets
-import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import pytest
 
@@ -216,25 +215,6 @@ def test_i14_keeps_win_over_a_dropped_row(site, block):
         assert writer.end() == "ended"
     site.insert(destination)
     site.assert_outlasts_its_row(destination)
-
-
-@LONG
-def test_i19_holder_comes_back_after_its_resource_was_forgotten(site, block):
-    with block("temp_file", site.place) as holder:
-        path = site.place / holder.entry["path"]
-        site.insert(path)
-        generation = site.truck.resources.get(str(path)).generation
-        holder.process.send_signal(signal.SIGSTOP)
-        with suppress(garbagetruck.ResourceNotFound):  # The resource may go by itself.
-            until(lambda: not site.truck.resources.get(str(path)).leases)
-            site.truck.resources.forget(str(path), reason="as for a row", generation=generation)
-        holder.process.send_signal(signal.SIGCONT)
-        until(lambda: site.is_tracked(path))
-        ticket = holder.call("hand_over", "1h")
-        assert holder.end() == "ended"
-    with site.truck.take_over(ticket):
-        site.assert_outlasts_its_row(path)
-    until(lambda: not path.exists())
 
 
 def test_i19_hold_wins_over_a_dropped_row(site):

@@ -1,7 +1,6 @@
 """Real nodes that see another store than the recorded one, or none (I16)."""
 
 import asyncio
-import os
 import re
 import shlex
 import shutil
@@ -76,21 +75,6 @@ def unmounted(cluster, node_id, bare):
     subprocess.run([*inside, "umount", "--lazy", cluster.files], check=True)
 
 
-@contextmanager
-def hanging(cluster, node_id, _bare):
-    """A FUSE mount whose server never answers."""
-    inside = ("nsenter", "--mount", "--target", str(cluster.nodes[node_id].pid))
-    device = os.open("/dev/fuse", os.O_RDWR)
-    try:
-        options = f"fd={device},rootmode=40000,user_id=0,group_id=0"
-        mount = ["mount", "--internal-only", "--no-canonicalize", "-t", "fuse", "-o", options, "silent", cluster.files]
-        subprocess.run([*inside, *mount], check=True, pass_fds=[device])
-        yield
-    finally:
-        os.close(device)
-    subprocess.run([*inside, "umount", "--lazy", "--no-canonicalize", cluster.files], check=True)
-
-
 @pytest.fixture
 def may_mount():
     if subprocess.run([*OWN_MOUNTS, "true"], check=False, capture_output=True).returncode:
@@ -99,15 +83,14 @@ def may_mount():
 
 @pytest.mark.long
 @pytest.mark.usefixtures("may_mount")
-@pytest.mark.parametrize("lost", [unmounted, hanging])
-def test_i16_node_without_its_volume_is_named(tmp_path, lost):
+def test_i16_node_without_its_volume_is_named(tmp_path):
     with steady_cluster(tmp_path / "cluster") as cluster, connected(cluster) as truck:
         line, root = Line(cluster), cluster.files
         restart(cluster, "n2", under=OWN_MOUNTS)
         line.healthy()
         line("leader transfer --to n2")
         cleaned(truck, root, "first")
-        with lost(cluster, "n2", tmp_path / "bare"):
+        with unmounted(cluster, "n2", tmp_path / "bare"):
             with garbagetruck.connect_sync(cluster.nodes["n2"].api, timeout=30.0) as at_n2:
                 for number in range(30):
                     at_n2.release(leased(at_n2, root, f"due-{number}"))

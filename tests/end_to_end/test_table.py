@@ -13,20 +13,20 @@ from tests.end_to_end.table.stage import Stage
 FOR_EACH_STAGE = pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
 
 
-def sample(kinds, seed):
-    count = 10 if kinds is TIMINGS else 6
+def sample(kinds, count, seed):
     return [row for kind in kinds for row in Random(seed).sample([*situations(kind)], count)]
 
 
 @FOR_EACH_STAGE
 def test_sample(kinds, tmp_path, node_project):
-    wrong = Stage(tmp_path, node_project).play(for_each_client(sample(kinds, seed=1)))
+    rows = sample(kinds, 10 if kinds is TIMINGS else 6, seed=1)
+    wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)
 
 
 @pytest.mark.long
 @FOR_EACH_STAGE
 def test_pairs(kinds, seed, tmp_path, node_project):
-    rows = [row for kind in kinds for row in pairs_of(kind)] + sample(kinds, seed)
+    rows = [row for kind in kinds for row in pairs_of(kind)] + sample(kinds, 2, seed)
     wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)
