@@ -1,4 +1,4 @@
-"""Reads Azure's answers to deletions, alone and in a batch request. This module performs no I/O.
+"""Reads Azure's answers to deletions, alone and in a batch request, and checks its listings. It performs no I/O.
 
 Azure may answer the parts of a batch request in any order. Its library matches them by position, so they are read here.
 """
@@ -15,6 +15,12 @@ from garbagetruck.cluster.handlers.services import retry_after_s
 _BOUNDARY = re.compile(r'boundary="?([^";]+)')
 _STATUS = re.compile(r"^HTTP/1\.[01] ([0-9]{3})", re.MULTILINE)
 _HEADER = re.compile(r"^([A-Za-z-]+): *([^\r\n]*)", re.MULTILINE)
+_BLOB_LISTING = re.compile(rb"<EnumerationResults\b.*?<Blobs\b", re.DOTALL)
+
+
+def is_blob_listing(body: bytes) -> bool:
+    """Return True if a successful answer lists blobs. The library takes any other XML, or a web page, for no blobs."""
+    return _BLOB_LISTING.search(body) is not None
 
 
 class Deleted(enum.Enum):

@@ -16,6 +16,7 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
+from http import HTTPStatus
 from typing import Any, Self
 
 import aiohttp
@@ -31,7 +32,7 @@ from garbagetruck.base.tls import accept_common_authorities
 from garbagetruck.base.units import DAY_S
 from garbagetruck.cluster.handlers import convert_import_errors
 from garbagetruck.cluster.handlers.azure.account import Account
-from garbagetruck.cluster.handlers.azure.answers import Deleted, read_batch_answer, read_deleted
+from garbagetruck.cluster.handlers.azure.answers import Deleted, is_blob_listing, read_batch_answer, read_deleted
 from garbagetruck.cluster.handlers.azure.contents import (
     LEASED,
     LEGAL_HOLD,
@@ -132,7 +133,8 @@ class Connection:
             prefix or None,
             [*include, "legalhold", "immutabilitypolicy"],
             results_per_page=page_size,
-            raw_response_hook=_refuse_hierarchical_answer,
+            response_format="xml",  # the hook reads it
+            raw_response_hook=_check_listing,
         )
         pages: Any = listing.by_page()
         has_more = True
@@ -221,6 +223,14 @@ def _simplify_boundary(request: PipelineRequest[Any]) -> None:
     simple = boundary.replace("=", "_")
     http.headers["Content-Type"] = f"{start}={simple}"
     http.set_bytes_body(http.body.replace(boundary.encode(), simple.encode()))
+
+
+def _check_listing(response: PipelineResponse[Any, Any]) -> None:
+    """Raise `AzureError` if an answer would pass for an empty listing, but is none (I13)."""
+    _refuse_hierarchical_answer(response)
+    answer = response.http_response
+    if answer.status_code == HTTPStatus.OK and not is_blob_listing(answer.body()):
+        raise AzureError("the answer to a listing is not a container's listing; check for a proxy in between")
 
 
 def _refuse_hierarchical_answer(response: PipelineResponse[Any, Any]) -> None:

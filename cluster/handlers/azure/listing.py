@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.cluster.handlers.azure.account import (
@@ -20,6 +20,7 @@ from garbagetruck.cluster.handlers.azure.account import (
     parse_account_url,
     parse_connection_string,
 )
+from garbagetruck.cluster.handlers.azure.answers import is_blob_listing
 from garbagetruck.cluster.handlers.listing import (
     CONNECT_TIMEOUT_S,
     Failure,
@@ -32,6 +33,7 @@ from garbagetruck.cluster.handlers.listing import (
 
 if TYPE_CHECKING:
     from azure.core.exceptions import HttpResponseError
+    from azure.core.pipeline import PipelineResponse
     from azure.storage.blob import BlobProperties, ContainerClient
 
 BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
@@ -112,7 +114,13 @@ class AzureLister:
 
     def list_page(self, prefix: str, token: str, objects_max: int) -> Page:
         # Each page gets its own iterator, because the library would take the next page's prefix from the answer.
-        blobs = self._client.list_blobs(prefix or None, include=["metadata"], results_per_page=objects_max)
+        blobs = self._client.list_blobs(
+            prefix or None,
+            include=["metadata"],
+            results_per_page=objects_max,
+            response_format="xml",
+            raw_response_hook=_check_listing,
+        )
         pages = blobs.by_page(token or None)
         with self._convert_errors():
             objects = list(map(_describe_blob, next(pages)))
@@ -128,8 +136,8 @@ class AzureLister:
 
         try:
             yield
-        except exceptions.DecodeError, AttributeError, TypeError, ValueError:
-            # The library raises Python's own errors for an empty body, a web page or a list of containers.
+        except exceptions.DecodeError, AttributeError, SyntaxError, TypeError, ValueError:
+            # The library raises Python's own errors for a listing that is cut off or malformed.
             raise ListingError(Failure.INVALID_ANSWER, "the response is not a container listing", _ENDPOINT) from None
         except exceptions.AzureError as error:
             if isinstance(error, exceptions.HttpResponseError) and error.status_code:
@@ -156,6 +164,12 @@ class AzureLister:
         for secret in self._secrets:
             line = line.replace(secret, "...")
         return line
+
+
+def _check_listing(response: PipelineResponse[Any, Any]) -> None:
+    answer = response.http_response
+    if answer.status_code == HTTPStatus.OK and not is_blob_listing(answer.body()):
+        raise ValueError("the answer lists no blobs")
 
 
 def _describe_blob(blob: BlobProperties) -> ListedObject:
