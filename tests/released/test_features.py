@@ -15,7 +15,9 @@ def test_i3_released_levels_have_the_features_of_their_release():
     records = [json.loads(each.read_text()) for each in Path(__file__).parent.glob("*/features.json")]
     assert records
     for released in records:
-        assert {name: level for name, level in LEVELS.items() if level <= max(released.values())} == released
+        # A feature that no rule of the machine asks for may go.
+        today = {name: level for name, level in LEVELS.items() if name in released or level <= max(released.values())}
+        assert today.items() <= released.items()
 
 
 if __name__ == "__main__":

@@ -64,8 +64,6 @@ class Features:
 
     full_member_records = Since(2)
     """Member records include a peer address and a role, and no two members may share an address."""
-    leadership_transfer = Since(2)
-    """A follower can ask the leader to transfer leadership."""
     digest_notes = Since(2)
     skipped_entries = Since(2)
     restores = Since(2)
@@ -73,8 +71,6 @@ class Features:
     incarnation_ids = Since(3)
 
     chronicles = Since(4)
-    peer_snapshots = Since(4)
-    """A node can ask another node for a snapshot."""
 
     embargoes = Since(5)
     """Handlers that do not support fencing tokens may run cleanups.
@@ -124,7 +120,6 @@ class Features:
 
     See `holders/lockouts.py`.
     """
-    releases_on_behalf = Since(7)
     lease_ends = Since(7)
     """A resource records how its leases ended."""
     keep_while_in_use = Since(7)
@@ -193,11 +188,6 @@ class Features:
     """A cleanup report may state until when the target stays in a trash.
 
     The cluster stores that time only for display.
-    """
-    relayed_workers = Since(8)
-    """The leader accepts calls from workers that a follower forwards to it.
-
-    This adds nothing to the replicated state.
     """
 
     comebacks = Since(9)
@@ -286,8 +276,6 @@ class Features:
     """
     trash_bypasses = Since(10)
     """A cleanup report can state why the target was deleted without using the trash, for `explain` and the history."""
-    moved_things = Since(10)
-    """A release can state that the target was renamed or removed, so that finding nothing raises no alarm."""
     first_due_times = Since(10)
     """A resource whose cleanup is retried records when the cleanup first became due: see `reads/lateness.py`."""
 
@@ -321,11 +309,6 @@ class Features:
     """
     file_spellings = Since(11)
     """Two cleanups with the same handler do not conflict if they refer to the same file in different ways."""
-    kept_renames = Since(11)
-    """A release can state that `keep_as` renamed the file, so that the file's old name is not listed as a deletion.
-
-    With this feature, the operation that makes the new name permanent can also carry labels for the history.
-    """
 
     reused_roots = Since(12)
     """The state records when the cluster was created, and which roots an earlier cluster used.

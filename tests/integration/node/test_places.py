@@ -65,7 +65,6 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
     place = prepared(tmp_path / "up")
     async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:
         await node.become_ready()
-        await eventually(lambda: node.core.machine.features.moved_things)
         for number, make in enumerate((truck.temp_file, truck.temp_dir) * 2):
             async with make() as made:
                 if number < 2:
