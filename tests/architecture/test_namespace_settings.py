@@ -12,7 +12,7 @@ from garbagetruck import client
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS, SECTIONS, SETTINGS, Unit
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.records import Namespace, forms
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import SetNamespace
 from garbagetruck.v1 import namespace_pb2
 from tests.architecture.checkout import ROOT

@@ -16,7 +16,7 @@ import pytest
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.v1 import (
     access_pb2,
     event_pb2,

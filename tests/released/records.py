@@ -27,7 +27,7 @@ import tomlkit
 import garbagetruck
 from garbagetruck.cluster.backup.recovery.sources import read_source
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.replication.machine_snapshots import decode_state
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.embedded.server import EmbeddedPostgres

@@ -14,7 +14,7 @@ import pytest
 
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from tests.cluster_fixtures.releases import RELEASES, code_of
 from tests.support.sizes import long_except
 from tests.unit.machine.upgrades import UpgradeWalker

@@ -19,7 +19,6 @@ from typing import Self, overload
 
 from garbagetruck.cluster.machine.records import forms
 from garbagetruck.cluster.machine.records.attempts import ReportResult
-from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST as LEVEL_NEWEST  # noqa: PLC0414
 from garbagetruck.cluster.machine.records.levels import LEVEL_OLDEST, NAMES
 from garbagetruck.cluster.machine.records.members import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.records.operations import (

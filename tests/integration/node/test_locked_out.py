@@ -36,7 +36,6 @@ class Site:
     async def running(self):
         async with running(self.place, bootstrap=self.node is None) as self.node:
             await self.node.become_ready()
-            await eventually(lambda: self.node.core.machine.features.wide_lockouts)
             async with garbagetruck.connect(self.place.api, token=token("root"), timeout=30) as self.root:
                 yield
 

@@ -34,7 +34,6 @@ class Site:
     async def running(self, **settings):
         async with running(self.place, bootstrap=self.node is None, **settings) as self.node:
             await self.node.become_ready()
-            await eventually(lambda: self.node.core.machine.features.lease_kinds)
             async with self.connect("root") as self.root, self.connect("app") as self.app:
                 yield
 

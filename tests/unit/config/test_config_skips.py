@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.config.settings import SKIPPED_ENTRIES, SKIPPED_MAX, SkippedEntry
 from garbagetruck.cluster.config.values import InvalidValueError
-from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from tests.support.configuration import MINIMAL, load, problems
 
 

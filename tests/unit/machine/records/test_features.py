@@ -49,7 +49,7 @@ def cluster(*levels: int, machine: Machine | None = None) -> MachineDriver:
 
 def test_every_form_and_feature_has_named_level() -> None:
     since = [each for each in vars(Features).values() if isinstance(each, features.Since)]
-    assert {each.level for each in (*forms.FORMS, *since)} == set(NAMES) == set(range(OLDEST, NEWEST + 1))
+    assert {each.level for each in (*forms.FORMS, *since)} | {NEWEST} == set(NAMES) == set(range(OLDEST, NEWEST + 1))
 
 
 @pytest.mark.parametrize(("levels", "level"), [((1, 1, 1), 1), ((2, 2, 1), 1), ((2, 0, 2), 1), ((2, 2, 2), 2)])

@@ -11,7 +11,6 @@ from garbagetruck import v1
 from garbagetruck.base.namespace_settings import SETTINGS, Setting
 from garbagetruck.cluster.machine.records import (
     Bounds,
-    CleanupSettings,
     Namespace,
     NamespaceLimits,
     validation,
@@ -45,9 +44,7 @@ def test_a_settings_bounds_and_default_are_published(setting: Setting) -> None:
     least, most = setting.bounds
     told = comment("namespace.proto", SECTIONS[setting.section], setting.field)
     remedy = f"say so in the comment on {setting.field} in namespace.proto"
-    if setting.name == "cleanup.attempts_max":
-        assert f"Default {setting.default}; {CleanupSettings().attempts_max} in namespaces" in told
-    elif setting.default is None:
+    if setting.default is None:
         assert "absent by default" in told, remedy
     else:
         assert re.search(rf"Default {setting.default:,}( \([^)]+\))?\.", told), remedy
