@@ -672,7 +672,7 @@ class Connection:
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
-        raise _choose_timeout_error(last, attempts, mutates=mutates)
+        raise _choose_timeout_error(_prefer_answer_of_node(last, errors.values()), attempts, mutates=mutates)
 
     def _prepare_retry_after_refusal(
         self, endpoint: Endpoint, error: GarbageTruckError, *, is_outcome_unknown: bool
@@ -999,6 +999,13 @@ def _choose_node_error_to_report(earlier: GarbageTruckError | None, latest: Garb
     if isinstance(earlier, Unavailable) and isinstance(latest, DeadlineExceeded):
         return Unanswered.like(earlier)
     return latest
+
+
+def _prefer_answer_of_node(last: GarbageTruckError, of_others: Iterable[GarbageTruckError]) -> GarbageTruckError:
+    """Return `last`, unless it only says that a node was not reached, and another node has said why it cannot serve."""
+    answers = [each for each in of_others if isinstance(each, Unavailable) and each.reason]
+    was_not_reached = isinstance(last, Unavailable) and not last.reason
+    return answers[-1] if answers and was_not_reached else last
 
 
 def _choose_timeout_error(last: GarbageTruckError, attempts: Attempts[Any], *, mutates: bool) -> GarbageTruckError:

@@ -310,6 +310,7 @@ class Connection {
     const shareMs = Math.max(ATTEMPT_MS_MIN, Math.min(attemptMsMax, timeoutMs / (given + 1)));
     const deadline = performance.now() + timeoutMs;
     let uncertain;
+    const answers = new Map(); // by endpoint, why a node cannot serve
     for (let failures = 1; ; failures++) {
       this.#reload();
       const endpoint = this.#current;
@@ -336,6 +337,8 @@ class Connection {
           throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
+        answers.delete(endpoint);
+        if (error.kind === "unavailable" && error.reason) answers.set(endpoint, error);
         this.outage.noteFailedAttempt(error);
         const count = this.#endpoints.length;
         const roundDelayMs = Math.min(attemptMs / 2, Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count)));
@@ -344,7 +347,8 @@ class Connection {
         if ((isTooOld && uncertain) || performance.now() + delayMs + LAST_ATTEMPT_MS_MIN > deadline) {
           const isBackground = attemptMs < Infinity || method.parent.name === "WorkerService";
           this.outage.noteTimeout(error, { timeoutMs, deadline, isBackground });
-          throw uncertain ? unknownAfter(error) : error;
+          const told = error.reason ? error : ([...answers.values()].at(-1) ?? error); // rather than "cannot connect"
+          throw uncertain ? unknownAfter(told) : told;
         }
         await sleep(delayMs);
       }

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -12,7 +13,7 @@ from garbagetruck.client.errors import FeatureNotBuilt, OutcomeUnknown, Unavaila
 from garbagetruck.v1 import cluster_pb2, lease_pb2, resource_pb2
 from tests import programs
 from tests.architecture.checkout import ROOT
-from tests.unit.client.fake_cluster import lease, nodes, truck_of
+from tests.unit.client.fake_cluster import lease, nodes, truck_of, unavailable
 
 REMEDY = "upgrade every node to version 0.8 or later, or if the cluster is new, start each of its nodes once"
 NODE_PROGRAM = """
@@ -26,6 +27,15 @@ const outcome = (call) => call.then(() => "done", ({ kind, message }) => `${kind
   await truck.close();
   console.log(JSON.stringify(outcomes));
 })();
+"""
+NODE_REASONS = """
+const [client, endpoints] = process.argv.slice(1);
+async function call() {
+  const truck = await require(client).connect(endpoints, { timeoutMs: 10_000 });
+  await truck.acquire("a", { ttlMs: 60_000 }).catch((error) => console.log(error.reason));
+  await truck.close();
+}
+Array.from({ length: 12 }, call); // each client begins at a random endpoint
 """
 
 
@@ -58,6 +68,26 @@ async def test_i6_call_succeeds_once_the_level_has_risen(node, clock):
         await truck.acquire("a", ttl=60)
     first, second = node.requests("Acquire")
     assert first == second
+
+
+async def test_reason_of_a_node_is_not_hidden_by_a_dead_one(node, clock, closed_port):
+    node.answer("Acquire", unavailable("STARTING"))
+    dead = SimpleNamespace(address=f"127.0.0.1:{closed_port}")
+    async with truck_of([node, dead], clock, timeout=0.5) as truck:
+        for _ in range(4):
+            with pytest.raises(Unavailable) as raised:
+                await truck.acquire("a", ttl=60)
+            assert raised.value.reason == "STARTING"
+
+
+@pytest.mark.long
+async def test_node_js_client_tells_that_reason_too(node, closed_port):
+    node.answer("Acquire", unavailable("STARTING"))
+    command = [programs.program("node"), "-e", NODE_REASONS, ROOT / "client/node"]
+    environ = os.environ | {"NODE_PATH": str(programs.node_modules("node"))}
+    endpoints = f"{node.address},127.0.0.1:{closed_port}"
+    child = await asyncio.create_subprocess_exec(*command, endpoints, env=environ, stdout=asyncio.subprocess.PIPE)
+    assert (await child.communicate())[0].split() == [b"STARTING"] * 12
 
 
 async def test_member_that_holds_the_level_down_can_be_removed(node, clock):
