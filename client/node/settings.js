@@ -59,7 +59,7 @@ function readVariable(name) {
 
 /** It never shows the value, which may be a secret. */
 function describeSurroundings(text) {
-  if (/^["']/.test(text)) return `has quotes in its value (${text[0]}…${text[0]})`;
+  if (/^["'“‘„]/.test(text)) return `has quotes in its value (${text[0]}…${text[0]})`;
   if (/[\r\n]$/.test(text)) return `has a line end in its value (…${text.endsWith("\r") ? "\\r" : "\\n"})`;
   return text === text.trim() ? "" : "has spaces around its value";
 }

@@ -8,13 +8,18 @@ No message shows more of a value than its quotes, because it may be a secret.
 """
 
 import os
-import re
 from collections.abc import Mapping
+lazy import json
 
 from garbagetruck.base.problems import ProblemError
 
-QUOTES = ('"', "'")
-_JSON_LIST_OR_TABLE = re.compile(r"\s*[\[{].*[\]}]\s*", re.DOTALL)
+QUOTES = (
+    '"',
+    "'",
+    "\N{LEFT DOUBLE QUOTATION MARK}",
+    "\N{LEFT SINGLE QUOTATION MARK}",
+    "\N{DOUBLE LOW-9 QUOTATION MARK}",
+)
 
 
 class VariableError(ProblemError, ValueError):
@@ -27,9 +32,16 @@ def read_variable(name: str, environment: Mapping[str, str] = os.environ) -> str
     Raise `VariableError` if it has quotes or whitespace around it. Whitespace around JSON is allowed.
     """
     text = environment.get(name, "")
-    if (problem := describe_surroundings(name, text)) and not _JSON_LIST_OR_TABLE.fullmatch(text):
+    if (problem := describe_surroundings(name, text)) and not _is_json_list_or_table(text):
         raise VariableError(problem, "correct it where it is set, such as in an env file")
     return text
+
+
+def _is_json_list_or_table(text: str) -> bool:
+    try:
+        return isinstance(json.loads(text), list | dict)
+    except ValueError, RecursionError:
+        return False
 
 
 def describe_surroundings(name: str, text: str) -> str:

@@ -21,6 +21,9 @@ def test_value_is_taken_as_it_is(text):
         ("hunter2\r", r"line end in its value (…\r)"),
         ("[::1]:7101\r", "line end"),
         (" hunter2", "spaces"),
+        ("{hunter2} ", "spaces"),
+        ("[hunter2]\r", "line end"),
+        ("\u201chunter2\u201d", "quotes"),
     ],
 )
 def test_refusal_names_the_cause_but_not_the_value(text, cause):
