@@ -55,7 +55,7 @@ from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
-from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded, Starting
+from garbagetruck.cluster.errors import Draining, NoLeader, OperatingError, Overloaded, Starting
 from garbagetruck.cluster.gateway import CallObserver
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 
@@ -449,6 +449,8 @@ class ApiServer:
         if self._draining:
             raise Draining(DRAINED)
         if name in _GATED and (reason := self._node.reason_not_serving()):
+            if not self._node.gateway.header().leader_id:
+                raise NoLeader(f"no leader is known: too few nodes are up, or an election is going on; {reason}")
             raise Starting(reason)
         self._node.budget.record_call_arrival()
         limits = self._node.limits

@@ -56,6 +56,7 @@ from garbagetruck.cluster.node.incarnations import list_incarnation_warnings
 from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.world import World, make_id_generator
 from garbagetruck.cluster.observe.metrics import NodeMetrics
+from garbagetruck.cluster.raft.connections import TOO_OLD
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
@@ -133,9 +134,9 @@ class Core:
         )
         self._build_log(settings, identity, world)
         self.gate = LevelGate(
-            node_id=identity.node_id,
             machine=self.machine,
-            is_catching_up=lambda: self.log.status.leader is not None and not self.enrolment.registered,
+            has_caught_up=lambda: self.enrolment.registered,
+            has_refused_old_member=lambda: TOO_OLD in self.log.refusals,
         )
         self.enrolment: Enrolment = Enrolment(
             settings=settings, identity=identity, machine=self.machine, gate=self.gate, version=garbagetruck.__version__

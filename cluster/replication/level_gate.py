@@ -26,6 +26,10 @@ from garbagetruck.cluster.machine.records.levels import LEVEL_SERVED_MIN
 WARN_AFTER_S = 5.0
 """How long the gate must be closed before the first warning. Nodes that are started together take less time."""
 WARN_AGAIN_S = 60.0
+REFUSING = (
+    "this node has refused members from before version 0.8, so it does not see whether they serve: stop every node, and"
+    " start all with this version and without node.feature_level; or start this one with its old version again"
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -34,10 +38,10 @@ _log = structlog.get_logger(__name__)
 class LevelGate:
     """Tells whether this node may serve, and why not. It runs on the node's main loop."""
 
-    node_id: str
     machine: Machine
-    is_catching_up: Callable[[], bool]
-    """Returns True while a leader is still sending this node its log, so that the member records may be outdated."""
+    has_caught_up: Callable[[], bool]
+    """Returns True once this node's member records are known to be current."""
+    has_refused_old_member: Callable[[], bool]
 
     def is_open(self) -> bool:
         return self.machine.level_used >= LEVEL_SERVED_MIN
@@ -58,9 +62,10 @@ class LevelGate:
 
     def _advise_on_old_members(self) -> str:
         """Return what to do about the members that keep the level too low, or "" if none is known to."""
-        others = (each for each in self.machine.members() if each.id != self.node_id)
-        behind = features.members_below_level(others, LEVEL_SERVED_MIN)
-        if not behind or self.is_catching_up():
+        if not self.has_caught_up():
+            return REFUSING if self.has_refused_old_member() else ""
+        behind = features.members_below_level(self.machine.members(), LEVEL_SERVED_MIN)
+        if not behind:
             return ""
         removal = format_inline(PROGRAM, "member", "remove", "ID")
         return (

@@ -10,6 +10,7 @@ import pytest
 import garbagetruck
 from garbagetruck.cluster.machine.records.levels import LEVEL_NEWEST
 from garbagetruck.cluster.raft.connections import TOO_OLD
+from garbagetruck.cluster.replication.level_gate import REFUSING
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
 from tests.support.waiting import eventually
@@ -56,7 +57,7 @@ async def test_node_that_meets_old_members_says_what_to_do_and_can_go_back(clust
 
     await eventually(lambda: has_logged(cluster, "n1", event="raft_refused", cause=TOO_OLD))
     await eventually(lambda: any(has_logged(cluster, each, why=TOO_OLD) for each in ("n2", "n3")))
-    await cluster.until_status("n1", lambda status: "start n2, n3 with this version" in str(status))
+    await cluster.until_status("n1", lambda status: status.warnings[0] == REFUSING)
     await lease_as_old_client(cluster, old_code, "meanwhile", 0.5)
     await eventually(lambda: not (cluster.files / "meanwhile").exists())
 

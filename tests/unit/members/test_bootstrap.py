@@ -53,7 +53,7 @@ def enrolment(
     identity = NodeIdentity(
         cluster_id=cluster_id, node_id=NODE, disk_id=disk_id, incarnation=1, has_journal=True, joined=joined
     )
-    gate = LevelGate(node_id="n1", machine=node.machine, is_catching_up=bool)
+    gate = LevelGate(machine=node.machine, has_caught_up=bool, has_refused_old_member=bool)
     return Enrolment(settings=settings, identity=identity, machine=node.machine, gate=gate, version="1")
 
 

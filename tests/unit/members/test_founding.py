@@ -23,7 +23,7 @@ def opening(tmp_path):
     def of(grace):
         settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": grace}).settings
         machine = Machine()
-        gate = LevelGate(node_id="n1", machine=machine, is_catching_up=bool)
+        gate = LevelGate(machine=machine, has_caught_up=bool, has_refused_old_member=bool)
         return Enrolment(
             settings=settings, identity=identity, machine=machine, gate=gate, version="1"
         ).build_first_batch_operations()

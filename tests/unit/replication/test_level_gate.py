@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.records.operations import (
     SettleMember,
 )
 from garbagetruck.cluster.replication.leadership import PAUSE_MS, BackgroundProposal, LeaderDefaults
-from garbagetruck.cluster.replication.level_gate import LevelGate
+from garbagetruck.cluster.replication.level_gate import REFUSING, LevelGate
 from tests.support.machine_driver import member
 from tests.support.waiting import eventually
 from tests.unit.replication.rig import Rig, turns
@@ -37,7 +37,7 @@ def observer(seen, name):
 async def rig():
     """An elected node in a cluster of two, whose other member has not been upgraded."""
     rig = Rig()
-    rig.gate = LevelGate(node_id="n1", machine=rig.machine, is_catching_up=lambda: False)
+    rig.gate = LevelGate(machine=rig.machine, has_caught_up=lambda: True, has_refused_old_member=lambda: False)
     rig.is_gate_open = rig.gate.is_open
     rig.seen = []
     rig.leadership.add_observers(observer(rig.seen, "cleanups"))
@@ -106,5 +106,7 @@ async def test_gate_opens_with_the_last_old_member(rig, operations):
 async def test_reason_names_old_members_unless_the_records_may_be_outdated(rig):
     assert f"level {OLD}, but this version needs {LEVEL_SERVED_MIN}: start n2 with" in rig.gate.reason_closed()
     assert "`garbagetruck member remove ID`" in rig.gate.reason_closed()
-    rig.gate.is_catching_up = lambda: True
+    rig.gate.has_caught_up = lambda: False
     assert rig.gate.reason_closed() == "this node has not caught up with the cluster yet"
+    rig.gate.has_refused_old_member = lambda: True
+    assert rig.gate.reason_closed() == REFUSING
