@@ -2,12 +2,10 @@
 
 import json
 import sys
-import time
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 import garbagetruck
-from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
@@ -55,12 +53,6 @@ class Lone:
     def why_disabled(self, handler):
         with garbagetruck.connect_sync(str(self.plan.api), timeout=30) as truck:
             return next(each.disabled_because for each in truck.handlers() if each.name == handler)
-
-    def stays_stopped(self):
-        """For several looks at each root."""
-        watched_until_s = time.monotonic() + 4 * LOOK_EVERY_S
-        until(lambda: not self.why_disabled("worker") or time.monotonic() > watched_until_s)
-        assert "is ahead" in self.why_disabled("worker")
 
     def progress(self):
         return json.loads(self.file.read_text())

@@ -12,6 +12,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -219,6 +220,16 @@ def test_i18_worker_with_a_command_asks_the_lock(scene, tmp_path):
     worker = scene.enter_context(running(*command, env=scene.variables(HASTY), stderr=subprocess.PIPE, text=True))
     assert any(line.startswith("ready") for line in worker.stderr)
     process, work = scene.block(*BREAKS["exec"], GARBAGETRUCK_DIR=str(root))
+    scene.until_locked(work)
+    goes_with(process, work)
+
+
+@pytest.mark.long
+def test_i18_run_locks_its_folder(scene):
+    script = 'touch "$TMPDIR/file"; echo "$TMPDIR"; exec sleep 3600'
+    process, work = scene.start(GARBAGETRUCK, "run", "--ttl", "1s", "--", "sh", "-c", script)
+    (renewer,) = psutil.Process(process.pid).children()
+    renewer.suspend()
     scene.until_locked(work)
     goes_with(process, work)
 

@@ -1,9 +1,14 @@
 """Temporary objects on MinIO, under TLS and three grants: the paper's workflow, and the calls one by one."""
 
+import os
+import signal
+import subprocess
+import sys
+
 import pytest
 
 from garbagetruck import Gone
-from garbagetruck.client import InvalidArgument, PermissionDenied, TargetOverlaps
+from garbagetruck.client import CleanupSettings, InvalidArgument, PermissionDenied, TargetOverlaps
 from garbagetruck.client.connection.connection import Connection
 from tests.end_to_end.ticket_workflow.deployment import deployed
 from tests.end_to_end.ticket_workflow.harness import QUEUES, STEPS, Workflow
@@ -11,6 +16,13 @@ from tests.end_to_end.ticket_workflow.harness import QUEUES, STEPS, Workflow
 pytestmark = pytest.mark.long
 
 UPLOADS = "s3://media/uploads/"
+KEEP_WHEN_TOLD = """
+import sys, garbagetruck
+with garbagetruck.take_over(sys.argv[1], ttl=3) as upload:
+    print(upload, flush=True)
+    input()
+    upload.keep()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -157,3 +169,22 @@ def test_a_block_makes_two_calls(site, sender, monkeypatch):
             pass
 
     assert requests == ["AcquireRequest", "ReleaseRequest"] * 3
+
+
+def test_paused_receiver_takes_its_lease_back_by_the_ticket(site, sender, request):
+    site.admin.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0))
+    request.addfinalizer(lambda: site.admin.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=3_600_000)))
+    upload, ticket = ticket_for_new_object(site, sender)
+    command, variables = [sys.executable, "-c", KEEP_WHEN_TOLD, ticket], os.environ | site.variables("index")
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == f"{upload}\n"
+            process.send_signal(signal.SIGSTOP)
+            assert site.settle() == [upload.lease.resource]
+            process.send_signal(signal.SIGCONT)
+            process.communicate("\n", timeout=60)
+        finally:
+            process.kill()
+
+    assert process.returncode == 0
+    assert (site.settle(), site.objects().keys()) == ([], {upload.key})

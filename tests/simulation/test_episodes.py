@@ -60,6 +60,7 @@ def test_i12_i13_i16_episode_bites(kind, monkeypatch):
         monkeypatch.setitem(jobs.JOBS, "scratch", one_long_block_and_timers())
     if kind == "restore":
         monkeypatch.setattr(simulation, "QUIT_S", 10)
+        monkeypatch.setattr(program, "WORK_S", (0.5,))  # so that the backup lacks some of the blocks
     result = simulate(1, (kind, "scratch"))
     assert result.violations == ()
     assert f"'{kind}': " in result.summary

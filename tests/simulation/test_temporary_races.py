@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.records import Bounds
 def outcome_of(monkeypatch):
     """Run a job, and return what it returns or raises."""
 
-    def run(job, fault="crash"):
+    def run(job, fault="crash", timeout_s=5.0):
         outcomes = []
 
         async def once(running):
@@ -36,7 +36,7 @@ def outcome_of(monkeypatch):
         monkeypatch.setattr(simulation, "QUIT_S", 3)
         monkeypatch.setattr(simulation, "PROGRAMS", ("p3",))
         monkeypatch.setattr(program, "WORKERS", 1)
-        monkeypatch.setattr(program, "TIMEOUTS_S", (5.0,))
+        monkeypatch.setattr(program, "TIMEOUTS_S", (timeout_s,))
         monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
         monkeypatch.setattr(Simulation, "_finish_run", lambda self: self._ending.wait(lambda: outcomes))
         monkeypatch.setitem(JOBS, "temp", once)
@@ -105,7 +105,7 @@ def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypat
     monkeypatch.setattr(episodes, "LAG_S", (1.0, 1.0))
     monkeypatch.setattr(episodes, "DOWN_S", (0.2, 0.2))
     monkeypatch.setattr(episodes, "RETURN_S", 10.0)
-    assert outcome_of(job, "restore") is True
+    assert outcome_of(job, "restore", timeout_s=2.0) is True
 
 
 @pytest.mark.parametrize("key", ["gt0aaaaaaaaaaaaa", "previews/1"])

@@ -33,7 +33,7 @@ MISTAKES = {
     "a.holders: must be a list": GOOD + 'holders = "a"',
     "a.resources[0]": GOOD + 'resources = ["uploads/*"]',
     "a.cleanups[0]": GOOD + 'cleanups = ["s3://bucket/a*"]',
-    "no-break spaces": GOOD.replace(" = ", " =\N{NO-BREAK SPACE}"),
+    "NO-BREAK SPACE": GOOD.replace(" = ", " =\N{NO-BREAK SPACE}"),
     "a.role": GOOD.replace("client", "root"),
     "a.namespaces: is missing": GOOD.replace("namespaces", "#"),
     "[a] has this proof already": GOOD + GOOD.replace("[a]", "[b]"),

@@ -33,7 +33,7 @@ class Node:
         members = [RaftMember(each, f"127.0.0.1:{7300 + int(each[1:])}") for each in (*TRIO, "n4")]
         self.membership = Membership(identity, members, founders, Storage(folder / self.disk_id, REAL_DISK))
         self.membership.origin.prepare_to_hash_first_entry(at_first=True)
-        self.admission = self.membership.create_admission(frozenset({*TRIO, "n4"}) - {node_id}, 3)
+        self.admission = self.membership.create_admission(frozenset({*TRIO, "n4"}) - {node_id}, SETTINGS)
 
     def apply(self, *entries: Entry) -> Node:
         self.membership.origin.on_applied(entries)
