@@ -89,9 +89,9 @@ quick: ## the static checks, and the tests that are quick by their recorded dura
 	+@$(SIDE_BY_SIDE) types $(SHORT_CHECKS)
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
-# Three workers for two cores, because many tests wait. A file stays on one worker, with its clusters.
+# Four workers for two cores, because many tests wait. A file stays on one worker, with its clusters.
 long: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) $(COMPILED) ## the long tests, and the randomized ones with a new seed
-	$(NO_AUTHORITIES) $(BIN)/python -m pytest --numprocesses 3 --dist loadfile --no-loadscope-reorder --durations 20 \
+	$(NO_AUTHORITIES) $(BIN)/python -m pytest --numprocesses 4 --dist loadfile --no-loadscope-reorder --durations 20 \
 		-m "(long or randomized) and not deploy" $(PYTEST)
 
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
