@@ -42,7 +42,7 @@ MUTANTS = {
     "a-released-level-gets-a-new-rule": (
         "cluster.machine.leasing.comebacks.record_lost_lease",
         lambda *_, **__: None,
-        "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
+        "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[f422cee9]",
     ),
     "a-silent-holder-passes-for-exited": (
         "cluster.machine.holders.streams.is_stream_closed",

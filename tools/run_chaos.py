@@ -37,8 +37,8 @@ VERDICTS = {PASSED: "passed", VIOLATED: "VIOLATED", UNDECIDED: "undecided"}
 
 SCENARIO_TRIES = 3
 SIMULATION_S_MAX = 3_600.0
-TESTS_S_MAX = 18_000.0
-"""On two cores they take about three hours, and more on a slow day."""
+TESTS_S_MAX = 10_800.0
+"""One at a time, they take about two hours on two cores."""
 MUTANTS_S_MAX = 3_600.0
 SCENARIO_S_MAX = 1_800.0
 """The limit for one scenario with its defaults. Beside other work, the longest takes several minutes."""

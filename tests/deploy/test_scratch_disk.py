@@ -6,7 +6,9 @@ import re
 import secrets
 import signal
 import subprocess
+import tempfile
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 import yaml
@@ -114,20 +116,30 @@ def site(tmp_path_factory):
         yield desk, endpoints
 
 
+@pytest.fixture
+def short_path():
+    """Short enough for sockets in TMPDIR, which pytest's own folders are not."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("worker", [of_container(WORKER_POD), of_unit()], ids=["DaemonSet", "systemd"])
-def test_worker_removes_folder_of_ended_app(worker, site, tmp_path_factory):
-    tmp_path = tmp_path_factory.mktemp("t")  # short enough for sockets in TMPDIR
-    (desk, endpoints), scratch = site, tmp_path / "scratch"
+def test_worker_removes_folder_of_ended_app(worker, site, short_path):
+    (desk, endpoints), scratch = site, short_path / "scratch"
     scratch.mkdir()
-    (tmp_path / "render").write_text(RENDER)
-    (tmp_path / "render").chmod(0o700)
+    (short_path / "render").write_text(RENDER)
+    (short_path / "render").chmod(0o700)
 
     def local(text):
         return re.sub(r"^/etc/[\w-]+", str(desk), text).replace("/var/scratch", str(scratch))
 
     def start(arguments, variables):
-        here = {"GARBAGETRUCK_ENDPOINTS": endpoints, "GARBAGETRUCK_TIMEOUT": "30s", "PATH": f"{tmp_path}:{os.defpath}"}
+        here = {
+            "GARBAGETRUCK_ENDPOINTS": endpoints,
+            "GARBAGETRUCK_TIMEOUT": "30s",
+            "PATH": f"{short_path}:{os.defpath}",
+        }
         variables = {name: local(value) for name, value in variables.items()} | here
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return stack.enter_context(process(*map(local, arguments), env=variables, **pipes))

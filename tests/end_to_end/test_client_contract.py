@@ -523,7 +523,7 @@ async def test_i15_operator_close_is_final_despite_resume(client, closed):
 
 
 @pytest.mark.long
-async def test_i15_resume_releases_wrong_generation(driver, node):
+async def test_i15_resume_asks_for_the_same_generation(driver, node):
     cluster = Cluster(ttl_ms=1_000)
     cluster.serve(node)
     as_a_restorable_cluster = node.script["Acquire"]
@@ -536,9 +536,12 @@ async def test_i15_resume_releases_wrong_generation(driver, node):
     node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": over}]))
     expired = refusal(ended, "SESSION_ENDED", metadata={"end_reason": "expired", **cluster.of_incarnation()})
     node.answer("RenewSession", expired, *node.script["RenewSession"])
-    await driver("loss", "a")
-    await eventually(lambda: cluster.released == ["a"])
-    (back,) = [*node.requests("Acquire")[1:], *(it for each in node.requests("BatchAcquire") for it in each.items)]
+
+    def returns():
+        return [*node.requests("Acquire")[1:], *(it for each in node.requests("BatchAcquire") for it in each.items)]
+
+    await eventually(returns)
+    (back,) = returns()
     assert (back.generation, back.existing, back.unkeep, back.HasField("cleanup")) == (5, True, False, False)
     assert not (await driver("show", "session"))["lost"]
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.long
 def test_mutant_is_caught(name):
     test = f"tests/{MUTANTS[name][2]}"
     command = [sys.executable, "-m", "pytest", "-p", "tests.guard_mutants", "-x", "-m", "", test]
-    environment = os.environ | {"GUARD_MUTANT": name}
+    environment = os.environ | {"GUARD_MUTANT": name, "GARBAGETRUCK_TEST_SEED": "1"}
     ran = subprocess.run(
         command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, text=True, check=False
     )

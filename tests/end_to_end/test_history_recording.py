@@ -101,8 +101,9 @@ def assert_has_once(history, names):
     assert (sorted(found - wanted)[:5], sorted(wanted - found)[:5]) == ([], [])
 
 
-async def kill_leader(cluster, load):
+async def kill_leader_while_it_deletes(cluster, load):
     leader = await cluster.leader()
+    await load.abandon(AT_ONCE)
     cluster.signal(leader, signal.SIGKILL)
     load.assert_under_way()
     elected_ms = (await cluster.status(await cluster.leader(not_=leader))).clock_ms
@@ -113,13 +114,11 @@ async def kill_leader(cluster, load):
 async def test_i10_i13_each_deletion_is_recorded_once(cluster, server):
     async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
         load = await Load(cluster, truck).begin()
-        await load.abandon(AT_ONCE)
-        await kill_leader(cluster, load)
+        await kill_leader_while_it_deletes(cluster, load)
         await load.abandon(AT_ONCE)
         load.assert_under_way()
         await asyncio.to_thread(server.stop)
-        await load.abandon(AT_ONCE)
-        await kill_leader(cluster, load)
+        await kill_leader_while_it_deletes(cluster, load)
         await load.abandon(AT_ONCE)
         print("the leader's backlog:", await cluster.metric(await cluster.leader(), "garbagetruck_history_backlog"))
         await asyncio.to_thread(server.start)

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, pairs_of, situations
-from tests.end_to_end.table.stage import Stage
+from tests.end_to_end.table.stage import ClosedTooLateError, Stage
 
 FOR_EACH_STAGE = pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
 
@@ -17,10 +17,18 @@ def sample(kinds, count, seed):
     return [row for kind in kinds for row in Random(seed).sample([*situations(kind)], count)]
 
 
+def play(rows, folder, node_project):
+    try:
+        return Stage(folder, node_project).play(for_each_client(rows))
+    except ClosedTooLateError:
+        (folder / "again").mkdir()
+        return Stage(folder / "again", node_project).play(for_each_client(rows))
+
+
 @FOR_EACH_STAGE
 def test_sample(kinds, tmp_path, node_project):
     rows = sample(kinds, 10 if kinds is TIMINGS else 6, seed=1)
-    wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
+    wrong = play(rows, tmp_path, node_project)
     assert not wrong, "\n".join(wrong)
 
 
@@ -28,5 +36,5 @@ def test_sample(kinds, tmp_path, node_project):
 @FOR_EACH_STAGE
 def test_pairs(kinds, seed, tmp_path, node_project):
     rows = [row for kind in kinds for row in pairs_of(kind)] + sample(kinds, 2, seed)
-    wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
+    wrong = play(rows, tmp_path, node_project)
     assert not wrong, "\n".join(wrong)

@@ -57,7 +57,7 @@ async def test_node_that_meets_old_members_says_what_to_do_and_can_go_back(clust
 
     await eventually(lambda: has_logged(cluster, "n1", event="raft_refused", cause=TOO_OLD))
     await eventually(lambda: any(has_logged(cluster, each, why=TOO_OLD) for each in ("n2", "n3")))
-    await cluster.until_status("n1", lambda status: status.warnings[0] == REFUSING)
+    await cluster.until_status("n1", lambda status: REFUSING in status.warnings)
     await lease_as_old_client(cluster, old_code, "meanwhile", 0.5)
     await eventually(lambda: not (cluster.files / "meanwhile").exists())
 

@@ -38,6 +38,10 @@ CUTS = {"expiry", "loss", "silent_close"}
 GOING = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED)
 
 
+class ClosedTooLateError(AssertionError):
+    """On a busy machine, every session may expire before it can be closed. Such a play has shown nothing."""
+
+
 class Stage:
     def __init__(self, folder, node_project):
         self._node, self._node_project = Node(folder.resolve()), node_project
@@ -184,7 +188,8 @@ class Stage:
         until(are_silent, period_s=0.2)
         self._proxy.reconnect()
         until(are_closed, period_s=0.2)
-        assert any(closed), "the fault did not bite"
+        if not any(closed):
+            raise ClosedTooLateError("the fault did not bite")
 
     # -- Afterwards ----------------------------------------------------------------------------------------------------
 

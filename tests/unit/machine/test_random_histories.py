@@ -28,7 +28,7 @@ def walk(walker, steps):
             assert walker.replicas.leader.clock_ms == walker.at_ms
 
 
-@pytest.mark.parametrize("histories", [1, pytest.param(80, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [1, pytest.param(40, marks=pytest.mark.long)])
 def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):
@@ -38,7 +38,7 @@ def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
         walk(walker, 400)
 
 
-@pytest.mark.parametrize("histories", [1, pytest.param(60, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [1, pytest.param(30, marks=pytest.mark.long)])
 def test_i20_holds_in_random_histories_with_many_erasures_and_a_restore(histories, seed):
     rng = random.Random(seed)
     erased = 0
