@@ -218,9 +218,5 @@ async def test_only_a_certificate_that_lapses_is_critical(site, driver):
     }
     await driver("connect", f"127.0.0.1:{site.cluster.base_port + 4}", tls=tls, timeoutMs=30_000)
     assert await expiry_warnings() == ["critical"]
-    issue(left_s=86_000)
-    try:
-        await eventually(is_quiet, 20, period_s=0.5)
-    except AssertionError:  # a late call on the old connection counts as a use, until yet another certificate follows
-        issue(left_s=86_000)
-        await eventually(is_quiet, period_s=0.5)
+    issue(left_s=43_200)  # it must expire before its authority, or the node would track only that
+    await eventually(is_quiet, period_s=0.5)
