@@ -83,6 +83,11 @@ _NOT_ENFORCED = Need[NodeSettings](
     because="access.mode is enforce, which needs TLS between machines",
     remedy="remove it",
 )
+_GRANTS_NOT_ENFORCED = Need[NodeSettings](
+    is_met=lambda node: node.access.mode != "enforce",
+    because="access.mode is enforce, so the grants decide who is served",
+    remedy="remove it",
+)
 _BREAKER_COUNTS = Need[NodeSettings](
     is_met=lambda node: node.cleanup.breaker_failures,
     because="cleanup.breaker_failures is 0, so no breaker opens",
@@ -171,6 +176,7 @@ SETTINGS: Mapping[str, Sequence[Need[NodeSettings]]] = {
     "api_tls.client_authority": ALWAYS,
     "access.mode": ALWAYS,
     "access.grants": [_ACCESS_CONTROL],  # `access/ineffective.py` looks at the entries of the file
+    "access.insecure": [_GRANTS_NOT_ENFORCED],
     "console.hosts": ALWAYS,  # every node has an HTTP port
     "console.tls": ALWAYS,
     "memory.limit": ALWAYS,

@@ -343,12 +343,15 @@ class AccessSection:
     """Who may do what (docs/operations/security.md)."""
 
     mode: Annotated[str, choice("off", "observe", "enforce")] = "off"
-    """`off`: every caller may do everything. `observe`: every caller may do everything, and `status` shows what would
-    be refused. `enforce`: a caller may do only what its grant allows. Outside loopback, `enforce` needs TLS between
-    nodes.
+    """`off`: the node listens on loopback, and serves only its own user and root, who may do everything. `observe`: the
+    same, and `status` shows what the grants would refuse. `enforce`: a caller may do what its grant allows. Outside
+    loopback, `enforce` needs TLS between nodes.
     """
     grants: Annotated[Path | None, FILE] = None
     """TOML file of the grants, the same on every node. It is read again when it changes."""
+    insecure: Annotated[bool, SWITCH] = False
+    """While grants are not enforced, serve every user and allow ports outside loopback. Anyone who can reach a port can
+    then read everything, and make the cluster delete any target."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
