@@ -43,6 +43,7 @@ from garbagetruck.v1 import worker_pb2
 
 NODE_ID = "test"
 SETTINGS = {
+    "cluster.initial_grace_min": "2s",
     "node.id": NODE_ID,
     "raft.segment_bytes": "1048576",
     "raft.free_bytes_alarm": "0",

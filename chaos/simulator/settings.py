@@ -20,6 +20,7 @@ from garbagetruck.cluster.config.settings import (
 from garbagetruck.cluster.node.compose import Tuning
 from garbagetruck.cluster.replication.digests import EVERY_ENTRIES
 
+GRACE_MS = 2_000
 SEGMENT_BYTES = 64 * 1024
 SNAPSHOT_ENTRIES = (24, 120, 100_000)
 TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50, history_gap_wait_s=3.0)
@@ -45,7 +46,7 @@ class DrawnSettings:
     def for_node(self, name: str, others: Iterable[str]) -> NodeSettings:
         """Return the full settings of the node `name`, with itself and `others` as the cluster's members."""
         return NodeSettings(
-            cluster=ClusterSection(id=CLUSTER_ID, members=tuple(map(member_settings, sorted({name, *others})))),
+            cluster=build_cluster_section(sorted({name, *others})),
             node=NodeSection(id=name, data_dir=DATA_DIR),
             raft=self.raft,
             clock=self.clock,
@@ -53,6 +54,11 @@ class DrawnSettings:
             storage=self.storage,
             access=self.access,
         )
+
+
+def build_cluster_section(members: Iterable[str]) -> ClusterSection:
+    """Return the settings of a cluster with these members, and a grace that passes many times in one run."""
+    return ClusterSection(id=CLUSTER_ID, initial_grace_ms_min=GRACE_MS, members=tuple(map(member_settings, members)))
 
 
 def choose_random_settings(chance: RandomStream) -> DrawnSettings:

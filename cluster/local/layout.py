@@ -54,6 +54,8 @@ EMBEDDED = "embedded"
 READY_MS_MAX = 600_000
 """The default timeout for all nodes to become ready. A restart with a million leases can take minutes."""
 
+_GRACE = "2s"
+"""The shortest grace there is, so that somebody who tries the cluster sees a file go."""
 _LOCK = ".lock"
 _CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
@@ -297,6 +299,7 @@ def _build_node_config(
     config: dict[str, Any] = {
         "cluster": {
             "id": cluster.cluster_id,
+            "initial_grace_min": _GRACE,
             "members": [
                 {"id": each.id, "api": each.api, "http": each.http, "raft": each.raft, "peer": each.peer}
                 for each in cluster.nodes

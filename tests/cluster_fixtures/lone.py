@@ -18,7 +18,7 @@ class Lone:
     def __init__(self, folder, more_handlers=""):
         self.root, handlers = folder.with_name("root"), folder.with_suffix(".toml")
         self.root.mkdir(exist_ok=True)
-        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\n{more_handlers}')
+        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\ntrash = "0s"\n{more_handlers}')
         self.plan = lay_out_one_node(folder, handlers)
         self.line = Line(SimpleNamespace(endpoints=str(self.plan.api)))
         self.file = ProgressFile(str(self.root), "", "tests").path

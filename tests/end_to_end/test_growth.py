@@ -51,7 +51,7 @@ def lay_out(cluster, number):
     members = [{"id": f"n{each}", **places(cluster, each)} for each in range(1, number + 1)]
     config = {
         "node": {"id": name, "data_dir": str(folder / name), "api": plain},
-        "cluster": {"id": "growing", "members": members},
+        "cluster": {"id": "growing", "initial_grace_min": "2s", "members": members},
         "api_tls": {"listen": places(cluster, number)["api"], "certificate": "api.pem", "key": "api.key"},
         "access": {"mode": "enforce", "grants": "grants.toml"},
         "handlers": {"file": {"roots": [str(cluster.files)], "default_root": True, "directories": True}},

@@ -40,10 +40,11 @@ from garbagetruck.chaos.simulator.raft.host import Cluster, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, DATA_DIR
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
+from garbagetruck.chaos.simulator.settings import build_cluster_section
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import raft_settings
-from garbagetruck.cluster.config.settings import ClusterSection, NodeSection, NodeSettings
+from garbagetruck.cluster.config.settings import NodeSection, NodeSettings
 from garbagetruck.cluster.handlers.groups import GroupHandler
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
@@ -162,10 +163,7 @@ class Defaults:
     """The settings of each node."""
 
     def for_node(self, name, others):
-        members = tuple(map(member_settings, sorted(others)))
-        return NodeSettings(
-            cluster=ClusterSection(id=CLUSTER_ID, members=members), node=NodeSection(id=name, data_dir=DATA_DIR)
-        )
+        return NodeSettings(cluster=build_cluster_section(sorted(others)), node=NodeSection(id=name, data_dir=DATA_DIR))
 
 
 class Unwatched:

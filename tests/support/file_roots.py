@@ -11,7 +11,8 @@ from tests.support.configuration import MINIMAL
 
 def settings_of(home, *roots):
     home.mkdir(exist_ok=True)
-    (home / "node.toml").write_text(f"{MINIMAL}[handlers.file]\nroots = {[str(root) for root in roots]}\n")
+    handler = f'[handlers.file]\nroots = {[str(root) for root in roots]}\ntrash = "0s"\n'
+    (home / "node.toml").write_text(MINIMAL + handler)
     return load_settings(home / "node.toml", {}, {"node.data_dir": str(home)}).settings
 
 
