@@ -37,7 +37,7 @@ function checkBody(body, rule = FUNCTION) {
     if (isGeneratorObject(result)) throw refuse();
     await settled(result, RESULT_DEPTH_MAX, (error) => {
       emitWarning(`a promise that a block has returned failed: ${error?.message ?? inspect(error)}`);
-      onFailure?.();
+      onFailure?.(error);
     });
     return result;
   };

@@ -13,7 +13,7 @@ export * from "./records";
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
-// The next five functions share one client. It is created at first use, as by `connect()`, and needs no closing.
+// The next four functions share one client. It is created at first use, as by `connect()`, and needs no closing.
 
 /** Create a temporary folder and run `body` with it. It is deleted afterwards, even if this process is killed. */
 export const tempDir: TemporaryCalls["tempDir"];
@@ -21,8 +21,6 @@ export const tempDir: TemporaryCalls["tempDir"];
 export const tempFile: TemporaryCalls["tempFile"];
 /** Protect an existing file, folder or object from deletion while `body` runs. Pass its path, its URL or a ticket. */
 export const use: TemporaryCalls["use"];
-/** Protect a ticket's file while `body` runs, and end the ticket if the body completes. */
-export const takeOver: TemporaryCalls["takeOver"];
 /** Delete a file, folder, object or resource for good, with its copies in the trash and its versions. */
 export const erase: Truck["erase"];
 
@@ -185,10 +183,9 @@ export interface BlockOptions {
   ttlMs?: number;
   labels?: Record<string, string>;
   /**
-   * When it is aborted, the call rejects at once with its reason, a `takeOver` leaves its ticket open, and a body that
-   * has not begun never runs. A body that has begun stays protected and may still keep, but its `handOver` and
-   * `endTicket` reject. It does not keep the process alive. Its block ends when it returns, or when the garbage
-   * collector finds that it can never go on.
+   * When it is aborted, the call rejects at once with its reason, and a body that has not begun never runs. A body
+   * that has begun stays protected and may still keep, but its `handOver` and `endTicket` reject. It does not keep the
+   * process alive. Its block ends when it returns, or when the garbage collector finds that it can never go on.
    */
   signal?: AbortSignal;
 }
@@ -232,17 +229,13 @@ export interface TemporaryCalls {
   /**
    * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
    * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it. It warns once
-   * where it cannot see whether a root lies above. Given a ticket, it leaves that open until `endTicket`.
+   * where it cannot see whether a root lies above.
+   *
+   * Given a ticket, it leaves that open until `endTicket`. A ticket that is delivered twice may find its thing GONE.
+   * While an erasure of the thing can still be cancelled, it rejects with RESOURCE_BEING_CLEANED.
    */
   use<T>(pathOrTicket: Location | Temporary | Uint8Array, body: Body<T>): Promise<T>;
   use<T>(pathOrTicket: Location | Temporary | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
-  /**
-   * As `use`, for the thing of a ticket. A body that completes ends the ticket; one that throws does not. Rejects with
-   * GONE if the thing went, as it may have if the ticket is delivered twice. While an erasure of it can still be
-   * cancelled, it rejects with RESOURCE_BEING_CLEANED.
-   */
-  takeOver<T>(ticket: string | Uint8Array, body: Body<T>): Promise<T>;
-  takeOver<T>(ticket: string | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
 }
 
 /**

@@ -172,7 +172,7 @@ async function withOwnClient(work) {
   }
 }
 
-const { tempDir, tempFile, use, takeOver } = temporaryCalls(withOwnClient);
+const { tempDir, tempFile, use } = temporaryCalls(withOwnClient);
 const erase = (thing, options) => withOwnClient((leasing) => erasing.erase(leasing, thing, options));
 
-module.exports = { connect, erase, EventsLost, GarbageTruckError, hostId, takeOver, tempDir, tempFile, use };
+module.exports = { connect, erase, EventsLost, GarbageTruckError, hostId, tempDir, tempFile, use };

@@ -193,7 +193,9 @@ class Session extends Held {
     let result;
     try {
       lease.signal.throwIfAborted();
-      result = await run(lease);
+      const failures = [];
+      result = await run(lease, (error) => failures.push(error));
+      if (keepResource && failures.length) throw failures[0]; // what is kept would be incomplete
       lease.signal.throwIfAborted();
     } catch (error) {
       await leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more

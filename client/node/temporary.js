@@ -1,7 +1,7 @@
-// The blocks of `tempDir`, `tempFile`, `use` and `takeOver`: leases for programs that know only paths and URLs.
+// The blocks of `tempDir`, `tempFile` and `use`: leases for programs that know only paths and URLs.
 //
 // - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-// - A ticket ends only with a block whose work completed, or at the program's word, and before that block's lease.
+// - A ticket ends only at the program's word, and before that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
 // - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).
 "use strict";
@@ -25,7 +25,6 @@ const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the file or folder is protected";
-const STAYS_OPEN = "stays open, because a call in its block has failed; if the job is done anyway, call endTicket";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
@@ -38,7 +37,6 @@ const MODE = [
   (value) => value === null || (COUNT[1](value) && value <= 0o7777 && !isDecimal(value)),
 ];
 const LOCATION = ["a path, or a URL such as s3://bucket/tmp/", (value) => TEXT[1](value) && /^[^\0]+$/.test(value)];
-const TICKET = ["the text that `await handOver(ttl)` gave", (value) => TEXT[1](value) && value.trim()];
 const BODY = ["a function, as in `await tempDir(async (work) => …)`", FUNCTION[1]];
 const UNREF = { ref: false };
 const TERMS = { graceMs: DURATION, ttlMs: DURATION, labels: TEXTS, signal: SIGNAL };
@@ -85,6 +83,7 @@ class Block {
   isPart = false;
   isKept = false;
   place;
+  ticket;
   renamedTo;
   /** This block has made the thing, and has neither kept it nor handed it over. */
   mayRename = false;
@@ -98,15 +97,15 @@ class Block {
   #isOpen = false;
   #isAborted = false;
   #calls = [];
-  /** The failed calls that were not repeated, by method and destination. */
-  #failed = new Set();
+  /** `endTicket` has found the lease in doubt, so the ticket ends with the block. */
+  #endsTicket = false;
   #keeping;
   /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
   #keepingAs;
   #takingBack = [];
 
-  constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }, ticket, endsTicket) {
-    Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels: labelsOrProgram(labels) }, ticket, endsTicket });
+  constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }) {
+    Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels: labelsOrProgram(labels) } });
   }
 
   /** `begin` protects the thing, and returns its place. */
@@ -133,9 +132,9 @@ class Block {
         signal?.removeEventListener("abort", abort);
         Block.#aborted.unregister(this);
       }
-      if (this.endsTicket && !(await this.leasing.isDown())) await this.#confirmLease();
+      if (this.#endsTicket && !(await this.leasing.isDown())) await this.#confirmLease();
       this.#requireAll(signal);
-      if (this.endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
+      if (this.#endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
       await this.#end().catch(() => {}); // the first error matters more
       throw error;
@@ -154,14 +153,10 @@ class Block {
   async #runBody(body, signal) {
     this.#isOpen = true;
     this.leasing.blocks.add(this);
-    const [ran] = await Promise.allSettled([body(new Temporary(this), () => this.#failed.add("result"))]);
+    const [ran] = await Promise.allSettled([body(new Temporary(this))]);
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
-    if (this.endsTicket && this.#failed.size && !unseen.length && ran.status === "fulfilled") {
-      emitWarning(`the ticket of ${locationOf(this.place)} ${STAYS_OPEN}`);
-      this.endsTicket = false;
-    }
     const first = signal?.aborted ? [signal.reason] : ran.status === "rejected" ? [ran.reason] : [];
     const errors = [...first, ...unseen];
     for (const error of errors.slice(1)) emitWarning(`a call that was not awaited failed: ${error.message}`, error);
@@ -179,13 +174,11 @@ class Block {
   }
 
   /** Begin a call of the body. */
-  call(called, work, destination = "") {
+  call(called, work) {
     const located = callSite(called);
     if (!this.#isOpen) return Promise.reject(located(invalid(called.name, ONLY_IN_BLOCK)));
-    const key = `${called.name} ${inspect(destination)}`;
-    const begin = () => (this.#failed.delete(key), work());
-    const working = this.#keepingAs?.then(begin) ?? begin();
-    const call = Watched.resolve(working.catch((error) => (this.#failed.add(key), Promise.reject(located(error)))));
+    const working = this.#keepingAs?.then(work) ?? work();
+    const call = Watched.resolve(working.catch((error) => Promise.reject(located(error))));
     this.#calls.push({ method: called.name, call, failure: call.failure });
     if (called.name === "keepAs") this.#keepingAs = call.failure;
     return call;
@@ -319,8 +312,8 @@ class Block {
     if (!isDown) await this.#confirmLease();
     this.#requireCaller("endTicket", "its ticket stays open");
     this.lease?.signal.throwIfAborted();
-    this.endsTicket = !isDown && this.lease?.inDoubt; // then the ticket may be all that protects the thing for now
-    if (!this.endsTicket) await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
+    this.#endsTicket = !isDown && this.lease?.inDoubt; // then the ticket may be all that protects the thing for now
+    if (!this.#endsTicket) await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
   }
 }
 
@@ -369,7 +362,7 @@ class Temporary {
   }
 
   keepAs(path, options) {
-    return this.#block.call(this.keepAs, () => this.#block.keepAs(path, options), path);
+    return this.#block.call(this.keepAs, () => this.#block.keepAs(path, options));
   }
 
   handOver(ttl, options) {
@@ -394,7 +387,7 @@ class Temporary {
   }
 }
 
-// -- The four calls ---------------------------------------------------------------------------------------------------
+// -- The three calls --------------------------------------------------------------------------------------------------
 
 /** Queues deliver bytes. */
 function textOf(given) {
@@ -416,12 +409,12 @@ function optionsAndBody(given, rules) {
 
 /** `borrow(work)` calls `work` with the `Leasing` of a client. */
 function temporaryCalls(borrow) {
-  async function run(called, { options, body, ticket, endsTicket }, begin) {
+  async function run(called, { options, body }, begin) {
     const located = callSite(called);
     let block;
     try {
       return await borrow((leasing) => {
-        block = new Block(leasing, options, ticket, endsTicket);
+        block = new Block(leasing, options);
         return block.run(begin, body, options.signal);
       });
     } catch (error) {
@@ -453,13 +446,7 @@ function temporaryCalls(borrow) {
     });
   }
 
-  async function takeOver(text, ...given) {
-    const ticket = check("ticket", textOf(text), TICKET).trim();
-    const asked = { ...optionsAndBody(given, TERMS), ticket, endsTicket: true };
-    return run(takeOver, asked, (leasing, block) => leasing.find(block));
-  }
-
-  return { tempDir, tempFile, use, takeOver };
+  return { tempDir, tempFile, use };
 }
 
 module.exports = { renamedTo, temporaryCalls, textOf };

@@ -24,9 +24,9 @@ LOADS = """node -e 'require("garbagetruck-cluster").connect("127.0.0.1:1").then(
 CONNECT = 'import { connect } from "garbagetruck-cluster";\nconst truck = await connect();\n'
 TYPESCRIPT = "typescript@7.1.2 @types/node@26.6.13"
 TEMPORARY = """
-    import { takeOver, tempDir, tempFile, use } from "garbagetruck-cluster";
+    import { tempDir, tempFile, use } from "garbagetruck-cluster";
     const ticket: string = await tempFile("s3://media/tmp/", { suffix: ".jpg" }, (upload) => upload.handOver("7d"));
-    const key: string = await takeOver(Buffer.from(ticket), { ttlMs: 1000 }, async (upload) => upload.key);
+    const key: string = await use(Buffer.from(ticket), { ttlMs: 1000 }, async (upload) => upload.key);
     await tempDir({ mode: 0o750 }, (work) => use(work, (again) => again.lease?.signal.aborted));
     await truck.tempFile({ suffix: null }, (report) => report.keep());
     await use(Buffer.from(ticket), (file) => file.keepAs("a", { mode: 0o640 }).then(() => file.endTicket()));

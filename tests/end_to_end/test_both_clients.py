@@ -108,12 +108,13 @@ def test_session_that_was_closed_is_opened_again(app, admin):
 
 
 def test_names_in_a_bucket(app, admin, folder):
-    with app.temp_file("s3://media/tmp/", suffix=".jpg") as upload, app.take_over(upload.hand_over("1m")) as got:
+    with app.temp_file("s3://media/tmp/", suffix=".jpg") as upload, app.use(upload.hand_over("1m")) as got:
         assert re.fullmatch(r"tmp/gt0\w{13}\.jpg", key := got.get("key"))
         assert (str(got), got.get("bucket")) == (f"s3://media/{key}", "media")
         assert admin.resources.get(got.lease.resource).cleanup.parameters["key"] == key
         refuses("use its `bucket` and `key`", upload.get, "path")
         refuses("^INVALID_ARGUMENT .*a bucket cannot rename", upload.keep_as, folder / "new")
+        got.end_ticket()
     with app.temp_dir("s3://media/tmp") as work, app.use(f"{work}a") as part:
         refuses("part of a leased folder; keep the folder, or copy it to a key outside the folder", part.keep)
         assert (prefix := work.get("key")).endswith("/")
@@ -171,41 +172,36 @@ def test_tickets_pass_between_languages_and_grants(app, node, admin, monkeypatch
     refuses("^PERMISSION_DENIED", app.use, file)
     app.use(first).leave()
     for warnings in (0, 1):  # while the other ticket holds the file, the first can be delivered again
-        with app.take_over(f"{first}\n") as got:
+        with app.use(f"{first}\n") as got:
             assert (got.path, str(app.warnings).count("was used before")) == (file.path, warnings)
+            got.end_ticket()
         assert holders(admin, file.lease.resource) == [TICKETS]
-    with app.take_over(second) as got:
+    with app.use(second) as got:
         third = got.hand_over("1h30m")
+        got.end_ticket()
     assert [each.ttl for each in admin.list_leases(resource=file.lease.resource)] == [90 * 60]
-    with garbagetruck.take_over(third):
-        pass
+    with garbagetruck.use(third) as got:
+        got.end_ticket()
     goes(file)
-    refuses("^GONE", app.take_over, first)
-
-
-def test_i1_take_over_says_that_it_spares_the_ticket_of_unfinished_work(app, admin):
-    ticket, path = sent()
-    with app.take_over(ticket) as file:
-        refuses("at most 30d", file.hand_over, "31d")
-    assert (holders(admin, path), "stays open" in str(app.warnings)) == ([TICKETS], True)
+    refuses("^GONE", app.use, first)
 
 
 def test_thing_goes_when_its_ticket_expires(app, admin):
     ticket, path = sent(ttl="200ms")
     until(lambda: admin.resources.get(str(path)).state == "cleaned")
-    refuses("^GONE .*had expired", app.take_over, ticket)
+    refuses("^GONE .*had expired", app.use, ticket)
 
 
 def test_i17_damaged_ticket_is_named_and_never_shown(app, admin):
     ticket, path = sent()
-    for text in (ticket[:-9], ticket[4:], path, "gtt_ä", "gtt_", None):
-        refuses("^INVALID_ARGUMENT ticket: ", app.take_over, text)
+    for text in (ticket[:-9], "gtt_ä", "gtt_"):
+        refuses("^INVALID_ARGUMENT ticket: ", app.use, text)
     for at in (5, 20, len(ticket) // 2, len(ticket) - 1):
-        refuses("^INVALID_ARGUMENT", app.take_over, ticket[:at] + "AB"[ticket[at] == "A"] + ticket[at + 1 :])
+        refuses("^INVALID_ARGUMENT", app.use, ticket[:at] + "AB"[ticket[at] == "A"] + ticket[at + 1 :])
     for text in (f'"{ticket}"', f"b'{ticket}'", f"ticket={ticket}", f'{{"a/b": "{ticket}"}}', ticket[:30]):
-        for call, field in ((app.use, "ticket"), (app.take_over, "ticket"), (app.temp_file, "")):
+        for call, field in ((app.use, "ticket"), (app.temp_file, "")):
             assert ticket[:12] not in refuses(f"^INVALID_ARGUMENT {field}", call, text)
-    for call in (app.use, app.take_over, app.temp_file):
+    for call in (app.use, app.temp_file):
         assert ticket[:12] not in refuses("^INVALID_ARGUMENT", call, {"ticket": ticket})
     assert ticket[:12] not in refuses(rf"{ticket[:8]}\[hidden]", app.use, f"/no/{ticket}")
     assert holders(admin, path) == [TICKETS]

@@ -19,7 +19,7 @@ from tests.unit.api.callers import token
 PRELUDE = """
     import fs from "node:fs";
     import { once } from "node:events";
-    import { connect, takeOver, tempDir, tempFile, use } from "garbagetruck-cluster";
+    import { connect, tempDir, tempFile, use } from "garbagetruck-cluster";
     const given = JSON.parse(process.argv[1]);
     const say = (each) => console.log(JSON.stringify(each));
     const failure = (call) => call.then(() => "accepted", (error) => `${error.reason || error.kind} ${error.message}`);
@@ -82,19 +82,19 @@ def test_refusal_names_the_caller_and_the_argument(run, tmp_path):
     body = """
         function render() { return tempDir(given.outside, say); }
         await render().catch((error) => say(error.stack.split("\\n")[1].trim()));
-        const calls = [tempDir(), tempDir("", say), tempFile({ sufix: "" }, say), takeOver(undefined, say)];
+        const calls = [tempDir(), tempDir("", say), tempFile({ sufix: "" }, say), use(undefined, say)];
         for (const call of calls.map(failure)) say((await call).split(":")[0]);
         await tempFile(async (file) => say((await failure(file.keepAs("a", () => {}))).split(":")[0]));
     """
     frame, *fields = run(body, outside=tmp_path)
     assert frame.startswith("at render ")
-    assert fields == [f"INVALID_ARGUMENT {each}" for each in ("body", "dir", "sufix", "ticket", "options")]
+    assert fields == [f"INVALID_ARGUMENT {each}" for each in ("body", "dir", "sufix", "path", "options")]
 
 
 @pytest.mark.long
 def test_small_slips_are_read_or_named(run, admin):
     body = """
-        say(await takeOver(Buffer.from(`${given.ticket}\\n`), { ttlMs: undefined }, async (file) => {
+        say(await use(Buffer.from(`${given.ticket}\\n`), { ttlMs: undefined }, async (file) => {
             for (const ttl of ["1w3d", "2w", 3600, 7200]) await file.handOver(ttl);
             return file;
         }));
@@ -115,7 +115,7 @@ def test_a_generator_is_no_body(run, admin):
         const truck = await connect();
         const session = await truck.session();
         const calls = [
-            tempDir, tempFile, (body) => use(given.ticket, body), (body) => takeOver(given.ticket, body),
+            tempDir, tempFile, (body) => use(given.ticket, body),
             (body) => session.withLease(given.path, { existing: true, keepResource: true }, body),
         ];
         for (const body of [function* () {}, async function* () {}, async () => (function* () {})()]) {
@@ -127,10 +127,10 @@ def test_a_generator_is_no_body(run, admin):
     assert (holders(admin, path), admin.resources.explain(str(path)).kept) == ([TICKETS], False)
 
 
-def test_i1_block_waits_for_the_promises_that_its_body_returns(started, admin):
+def test_i1_block_waits_for_the_promises_that_its_body_returns(started):
     body = """
         const session = await (await connect()).session();
-        const blocks = [tempDir, (body) => takeOver(given.ticket, body), (body) => session.withLease("a", {}, body)];
+        const blocks = [tempDir, (body) => use(given.ticket, body), (body) => session.withLease("a", {}, body)];
         const shapes = [(a) => [1, a], (a) => [[a]], (a) => new Set([a]), (a) => new Map([[1, a]]), (a) => [lazy(a)]];
         const lazy = (promise) => ({ then: (...handlers) => promise.then(...handlers) });
         const later = () => new Promise((resolve) => setTimeout(resolve, 200));
@@ -147,15 +147,24 @@ def test_i1_block_waits_for_the_promises_that_its_body_returns(started, admin):
         await tempDir(() => ({ endless: new Promise(() => {}) }));
         await session.close();
     """
-    ticket, path = sent()
-    with started(body, ticket=ticket) as running:
+    with started(body, ticket=sent()[0]) as running:
         for failures in (15, 0):
             assert running.said() == [True] * 15
-            assert holders(admin, path) == [TICKETS] * bool(failures)
             running.tell()
-            warnings = str(running.said())
-            assert (warnings.count("returned failed: no disk"), "stays open" in warnings) == (failures, failures > 0)
+            assert str(running.said()).count("returned failed: no disk") == failures
         running.rest()
+
+
+def test_i21_block_keeps_nothing_if_a_promise_that_it_returns_fails(run, folder):
+    body = """
+        const session = await (await connect()).session();
+        const options = { cleanup: { handler: "file", path: given.path }, keepResource: true };
+        const render = async (page) => (page ? fs.writeFileSync(given.path, "page 1") : Promise.reject("no page 0"));
+        await session.withLease(given.path, options, () => [0, 1].map(render)).catch(say);
+        await session.close();
+    """
+    assert run(body, path=folder / "report") == ["no page 0"]
+    goes(folder / "report")
 
 
 # -- keepAs and endTicket ----------------------------------------------------------------------------------------------
@@ -174,7 +183,7 @@ def test_i1_ticket_ends_only_at_the_programs_word(run, folder):
     body = """
         const { ticket, folder } = given;
         const stop = new AbortController();
-        say(await failure(takeOver(ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
+        say(await failure(use(ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
         await new Promise((resolve) => use(ticket, { signal: stop.signal }, (file) => {
             stop.abort();
             return failure(file.endTicket()).then(say).then(resolve);
@@ -195,7 +204,7 @@ def test_i1_ticket_ends_only_at_the_programs_word(run, folder):
 @pytest.mark.long
 def test_heartbeat_tells_a_block_of_its_loss_and_the_ticket_stays(started, admin):
     ticket, path = sent()
-    body = """say(await failure(takeOver(given.ticket, { ttlMs: 3000 }, async (file) => {
+    body = """say(await failure(use(given.ticket, { ttlMs: 3000 }, async (file) => {
         say(file.lease.id);
         await once(file.lease, "lost");
         say(await failure(file.endTicket()));
@@ -312,7 +321,7 @@ def test_i15_aborted_block_ends_when_its_body_cannot_go_on(started, admin):
         say([
             await aborted(tempDir),
             writing,
-            await aborted((...others) => takeOver(given.ticket, ...others), () => going),
+            await aborted((...others) => use(given.ticket, ...others), () => going),
             await aborted(tempFile, (file) => (file.keep(), new Promise(() => {}))),
             await aborted(tempDir, (_, stop) => new Promise((resolve) => (stop.signal.neverCalled = resolve))),
         ]);
@@ -344,7 +353,7 @@ def test_more_blocks_than_descriptors_start_at_once(started):
         say("made");
         await Promise.all(made.map(([path]) => use(path, () => {})));
         say("used");
-        say(await Promise.all(made.map(([, ticket]) => takeOver(ticket, (file) => file.path))));
+        say(await Promise.all(made.map(([, ticket]) => use(ticket, (file) => file.endTicket().then(() => file.path)))));
     """
     with started(body) as running:
         assert [running.said(), running.said()] == ["made", "used"]
