@@ -911,6 +911,7 @@ def build_acquire_item(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireIt
         lost_generation=asked.lost_generation,
         ticket=asked.ticket,
         drawn=asked.drawn,
+        keeps_on_success=asked.keeps_on_success,
     )
     if asked.root is not None:
         item.root.path, item.root.id, item.root.machine = asked.root

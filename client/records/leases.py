@@ -162,6 +162,8 @@ class LeaseRequest:
     The flag is also set for a file inside a folder that the same program has leased in a `with` block that is still
     running.
     """
+    keeps_on_success: bool = field(default=False, repr=False)
+    """True if the holder keeps the resource once its job has succeeded. Targets that exist already are kept first."""
 
 
 @dataclass(frozen=True, slots=True)

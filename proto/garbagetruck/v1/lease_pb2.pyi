@@ -249,6 +249,7 @@ class AcquireRequest(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
     DRAWN_FIELD_NUMBER: _builtins.int
+    KEEPS_ON_SUCCESS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -316,6 +317,12 @@ class AcquireRequest(_message.Message):
     Once it is released, the namespace's `scratch_grace_ms` applies, unless there was a lease without this flag. So the
     maker of a folder also sets it, with `existing`, on its further leases for files in that folder.
     """
+    keeps_on_success: _builtins.bool
+    """The holder will keep the resource if its job succeeds, and a failure must delete only what the job has made. So the
+    node first keeps each untracked target that exists already, even if the acquire is then refused. INVALID_ARGUMENT
+    if the handler cannot tell whether a target exists; UNAVAILABLE (HANDLER_DISABLED) if it cannot tell now. Without
+    effect with `unkeep` or `generation`. When you register a lease anew, set it only if the first had `Lease.kept`.
+    """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """The cleanup that runs after the last lease. The first acquire that names a cleanup sets it for this generation of
@@ -360,10 +367,11 @@ class AcquireRequest(_message.Message):
         ticket: _builtins.str = ...,
         root: Global___SeenRoot | None = ...,
         drawn: _builtins.bool = ...,
+        keeps_on_success: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -508,6 +516,7 @@ class AcquireItem(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
     DRAWN_FIELD_NUMBER: _builtins.int
+    KEEPS_ON_SUCCESS_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -537,6 +546,8 @@ class AcquireItem(_message.Message):
     ticket: _builtins.str
     """As in AcquireRequest."""
     drawn: _builtins.bool
+    """As in AcquireRequest."""
+    keeps_on_success: _builtins.bool
     """As in AcquireRequest."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -576,10 +587,11 @@ class AcquireItem(_message.Message):
         ticket: _builtins.str = ...,
         root: Global___SeenRoot | None = ...,
         drawn: _builtins.bool = ...,
+        keeps_on_success: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -1094,6 +1106,10 @@ class GetLeaseResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    KNOWS_FILES_FIELD_NUMBER: _builtins.int
+    knows_files: _builtins.bool
+    """`files` is complete. Otherwise the resource may have files that the node cannot locate, as in a worker's root."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -1102,19 +1118,55 @@ class GetLeaseResponse(_message.Message):
     def lease(self) -> Global___Lease:
         """The lease, in whatever state it is."""
 
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedFile]:
+        """The files and folders that the cleanups of an active lease would delete. A client syncs them before it keeps them."""
+
     def __init__(
         self,
         *,
         header: _header_pb2.ResponseHeader | None = ...,
         lease: Global___Lease | None = ...,
+        files: _abc.Iterable[Global___LeasedFile] | None = ...,
+        knows_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "header", b"header", "knows_files", b"knows_files", "lease", b"lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetLeaseResponse: _TypeAlias = GetLeaseResponse  # noqa: Y015
+
+@_typing.final
+class LeasedFile(_message.Message):
+    """A file or folder in a root of the nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROOT_FIELD_NUMBER: _builtins.int
+    ROOT_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    root: _builtins.str
+    """The root's absolute path on the nodes."""
+    root_id: _builtins.str
+    """The content of the root's `.garbagetruck-fence-id`, by which a client checks that it sees the same folder."""
+    path: _builtins.str
+    """Relative to `root`, with slashes."""
+    def __init__(
+        self,
+        *,
+        root: _builtins.str = ...,
+        root_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "root", b"root", "root_id", b"root_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeasedFile: _TypeAlias = LeasedFile  # noqa: Y015
 
 @_typing.final
 class ListLeasesRequest(_message.Message):
