@@ -27,7 +27,7 @@ The rules build on these modules:
 - `leasing` makes the requests to the cluster, and opens the sessions.
 - `fallback_things` counts the users of each fallback thing, and deletes those that have no lease.
 - `places` examines, creates and locks local files and folders, and `results` has the file operations of `keep_as`.
-- `links` and `open_files` check a thing before it outlives its block, and `buffers` flushes its open files.
+- `links` checks a thing before it outlives its block, and `open_files` flushes and syncs it.
 
 tests/end_to_end/table/model.py is the specification of both the Python and the Node.js client.
 """

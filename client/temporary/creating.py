@@ -122,6 +122,7 @@ class Creation:
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
+        block.is_for_rows = found.is_held_by_rows
         held = Held(place)
         block.held[:] = [held]
         fields = {"cleanup": cleanup, "root": places.read_root_identity(place), "ticket": block.ticket}

@@ -1,11 +1,12 @@
 """Ends a block, in this order.
 
-1. The block stops using its fallback things, and releases its file locks.
-2. On the client's thread, it takes the *final steps*, which finish what the program has left open, such as a `keep`.
-3. It releases its leases, even if a final step has raised.
-4. It ends the fallback things of which it was the last user.
+1. A block that has completed a file for a row syncs it, because that row makes the file permanent without a `keep`.
+2. The block stops using its fallback things, and releases its file locks.
+3. On the client's thread, it takes the *final steps*, which finish what the program has left open, such as a `keep`.
+4. It releases its leases, even if an earlier step has raised.
+5. It ends the fallback things of which it was the last user.
 
-If the caller cannot wait, as in a finalizer, steps 2 and 3 go on in the background.
+If the caller cannot wait, as in a finalizer, steps 3 and 4 go on in the background.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,7 +15,15 @@ from functools import partial
 
 from garbagetruck.client.connection.process import is_forked, may_block_this_thread
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost
-from garbagetruck.client.temporary import end_ticket, fallback, fallback_things, keep, leases_and_locks, places
+from garbagetruck.client.temporary import (
+    end_ticket,
+    fallback,
+    fallback_things,
+    keep,
+    leases_and_locks,
+    open_files,
+    places,
+)
 from garbagetruck.client.temporary.calls import Stage
 from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState
@@ -29,6 +38,14 @@ STAYS_OPEN = "stays open, because a call in its `with` block has failed; if the 
 
 async def end_block(block: BlockState, error: BaseException | None) -> None:
     """End the block. `error` is the exception that its body has raised, or None."""
+    try:
+        if block.is_for_rows and error is None and block.is_open and may_block_this_thread():
+            await open_files.flush_and_sync(block)
+    finally:
+        await _give_up_things(block, error)
+
+
+async def _give_up_things(block: BlockState, error: BaseException | None) -> None:
     if not block.fallback_things:
         await _end_leases(block, error)
         return
@@ -88,12 +105,12 @@ def _plan_final_steps(block: BlockState, error: BaseException | None) -> Callabl
         logger.warning("the ticket of %s %s", block, STAYS_OPEN)
     ends_by_take_over = completed_take_over and not find(Stage.FAILED)
     should_end_ticket = ends_by_take_over or bool(error is None and find(Stage.OPEN, "end_ticket"))
-    keeps = find(Stage.OPEN, "keep")
+    keeps = block.is_keep_interrupted or find(Stage.OPEN, "keep")
     ends_ticket = should_end_ticket and not block.calls.find_call_blocking_ticket_end()
 
     async def run_final_steps() -> None:
         if keeps:
-            await keep.make_permanent(block, None)
+            await keep.complete(block)
         if problem and error is None:
             raise RuntimeError(problem)
         if ends_ticket:

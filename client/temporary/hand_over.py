@@ -1,7 +1,7 @@
 """The steps of `Temporary.hand_over`, which creates a ticket for a block's thing.
 
-The ticket is requested first, and then the files that the program still has open are flushed. If the call fails or is
-cancelled after the ticket may have been created, the ticket is *undelivered*, and a later heartbeat ends it (I15).
+The thing is on the disk before the ticket is requested (I21). If the call fails or is cancelled after the ticket may
+have been created, the ticket is *undelivered*, and a later heartbeat ends it (I15).
 """
 
 from contextlib import suppress
@@ -12,7 +12,7 @@ from garbagetruck.client.errors import Gone, LeaseLost, Refused, ResourceBeingCl
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
-from garbagetruck.client.temporary import buffers, fallback_things, open_files, places
+from garbagetruck.client.temporary import fallback_things, links, open_files
 from garbagetruck.client.temporary.state import BlockState
 
 STILL_OPEN = (
@@ -31,24 +31,21 @@ def validate(block: BlockState, ttl: Duration) -> int:
 
 
 async def run(block: BlockState, ttl_ms: int, timeout: float | None) -> str:
-    """Create and return the ticket."""
+    """Check the thing's links, sync it, and create and return the ticket."""
+    await links.refuse_link_to_temporary(block, "hand_over", block.leasing.caller.resolve_timeout_s(timeout))
+    if writing := open_files.name_one_being_written(await open_files.flush_and_sync(block)):
+        block.leasing.warn_once(STILL_OPEN, f"{writing} {STILL_OPEN}")
     lease = None if block.lease_block is None or block.is_kept else block.lease_block.lease
     generation = lease.generation if lease else 0
     asked = block.leasing.build_hand_over_fields(block.place, block.ticket, generation, ttl_ms)
     try:
-        ticket = await block.runner.run(_make_ticket(block, lease, asked, timeout))
-        is_local = not places.is_in_bucket(block.place)
-        writing = await open_files.find_open_for_writing(block) if is_local else {}
-        if writing:
-            block.leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
-            buffers.flush(writing)  # this stays on the caller's thread, because text files are not thread-safe
+        return await block.runner.run(_make_ticket(block, lease, asked, timeout))
     except Refused, Unavailable, LeaseLost:
         raise
     except BaseException:
         if block.lease_block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
             block.session.owe(partial(block.leasing.end_undelivered_ticket, asked))
         raise
-    return ticket
 
 
 async def _make_ticket(block: BlockState, lease: Lease | None, asked: dict[str, Any], timeout: float | None) -> str:

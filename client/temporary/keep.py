@@ -1,16 +1,16 @@
 """The steps of `Temporary.keep`, which makes a thing permanent under its current name.
 
 `keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14). A thing
-without a lease is kept by its path.
+without a lease is kept by its path. Nothing is kept before it is on the disk (I21).
 """
 
-from contextlib import suppress
+import asyncio
 
-from garbagetruck.base.files import path_is_folder, path_is_link
+from garbagetruck.client.durability import make_durable
 from garbagetruck.client.errors import Gone, LeaseEnded, LeaseNotFound, invalid
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.temporary import fallback_things, links, places
-from garbagetruck.client.temporary.leasing import logger
+from garbagetruck.client.temporary import fallback_things, links, open_files, places
+from garbagetruck.client.temporary.running import run_on_new_thread
 from garbagetruck.client.temporary.state import BlockState
 
 
@@ -26,23 +26,26 @@ def validate(block: BlockState) -> None:
 
 
 async def run(block: BlockState, timeout: float | None) -> None:
-    """Make the thing permanent, and then check the result.
-
-    Raises `Gone` if it had no lease and has vanished. Logs a warning if it has a symbolic link to something temporary.
-    """
-    await block.runner.run(make_permanent(block, timeout))
-    place = block.place
-    if block.lease_block is None and places.is_missing(place):  # no lease protected the file before the keep
+    """Check the thing's links, sync it, and make it permanent. Raises `Gone` if it had no lease and has vanished."""
+    try:
+        await links.refuse_link_to_temporary(block, "keep", timeout)
+        await open_files.flush_and_sync(block)
+    except asyncio.CancelledError, KeyboardInterrupt, SystemExit:
+        block.is_keep_interrupted = True
+        raise
+    await block.runner.run(_make_permanent(block, timeout))
+    if block.lease_block is None and places.is_missing(block.place):  # no lease protected the file before the keep
         raise Gone(f"{block} was removed before it was kept")
-    with suppress(OSError, RuntimeError):  # the keep has succeeded, so a failed check must not raise
-        may_have_links = not places.is_in_bucket(place) and (path_is_folder(block.path) or path_is_link(block.path))
-        if may_have_links:
-            problem = await links.describe_link_to_temporary(block, timeout, stays=True)
-            if problem:
-                logger.warning("%s", problem)
 
 
-async def make_permanent(block: BlockState, timeout: float | None) -> None:
+async def complete(block: BlockState) -> None:
+    """Complete a keep that is unfinished when its block ends. This runs on the client's thread."""
+    if not places.is_in_bucket(block.place):
+        await run_on_new_thread(make_durable, block.path)
+    await _make_permanent(block, None)
+
+
+async def _make_permanent(block: BlockState, timeout: float | None) -> None:
     """Have the cluster record the keep. This runs on the client's thread."""
     if block.is_kept:
         return

@@ -24,6 +24,7 @@ from pathlib import Path
 from garbagetruck.base.files import path_is_folder, path_is_link
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.variables import read_variable
+from garbagetruck.client.durability import syncing
 from garbagetruck.client.errors import (
     GarbageTruckError,
     InvalidArgument,
@@ -116,15 +117,17 @@ class KeepAs:
             raise _build_shared_folder_error(source)
         if self.source.root and not is_alone:
             await block.runner.run(block.leasing.refuse_if_being_erased(block.place, block.ticket, self.timeout))
-        for file in (await open_files.find_open_for_writing(block)).values():
-            raise invalid("keep_as", f"{file} is still open for writing; close it first")
-        if is_folder and (problem := await links.describe_link_to_temporary(block, self.timeout, stays=False)):
-            raise invalid("keep_as", problem)
+        opened = await open_files.find(block)
+        if writing := open_files.name_one_being_written(opened):
+            raise invalid("keep_as", f"{writing} is still open for writing; close it first")
+        if is_folder:
+            await links.refuse_link_to_temporary(block, "keep_as", self.timeout)
         if not is_same_mount:
             return await self._copy_and_rename_to_destination(source, root)
         await self._record_and_verify_keep()
         if is_alone:
-            await block.runner.run_on_disk(results.set_permissions_and_sync, source, source, destination, self.mode)
+            on_disk = block.runner.run_on_disk
+            await on_disk(results.set_permissions_and_sync, source, source, destination, self.mode, opened)
         if is_alone and await self._is_sole_user():  # syncing can be slow, so another user may have appeared
             return await self._rename_and_fsync(source, self._record_rename)
         if is_folder:
@@ -163,11 +166,10 @@ class KeepAs:
 
     async def _rename_and_fsync(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.block.require_lease("keep_as")
-        folders = results.rename_to_destination(
-            result, places.to_local_path(self.destination), is_in_root=bool(self.destination.root)
-        )
+        destination = places.to_local_path(self.destination)
+        results.rename_to_destination(result, destination, is_in_root=bool(self.destination.root))
         note()
-        await self.block.runner.run_on_disk(results.fsync_paths, *folders)
+        await self.block.runner.run_on_disk(syncing.sync_parents, destination)
 
     def _record_rename(self) -> None:
         self.call.renamed_to = places.to_local_path(self.destination)

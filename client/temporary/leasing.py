@@ -231,6 +231,14 @@ class Leasing:
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
         return found.is_alone
 
+    async def is_kept(self, place: Place, timeout: float | None) -> bool:
+        """Return True if the cluster confirms that the file or folder is kept."""
+        try:
+            found = await self._retry_through_outage(partial(self.find_owner, place, "", timeout=timeout), timeout)
+        except Refused:
+            return False
+        return found.is_kept
+
     async def refuse_if_being_erased(self, place: Place, ticket: str, timeout: float | None) -> None:
         """Raise `ResourceBeingCleaned` if the file is marked for erasure. No other refusal matters to a copy."""
         find_owner = partial(self.find_owner, None if ticket else place, ticket, timeout=timeout)

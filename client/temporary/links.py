@@ -1,30 +1,24 @@
-"""Finds the symbolic links in a thing that would break after `keep` or `keep_as`, because their target is temporary."""
+"""Refuses a thing that is to outlive its block while a symbolic link in it leads to something temporary.
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from functools import partial
+The link's target would be deleted later, without anybody noticing (I21).
+"""
 
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.base.files import path_is_folder, path_is_link
+from garbagetruck.client.errors import invalid
 from garbagetruck.client.temporary import places, results
 from garbagetruck.client.temporary.state import BlockState
 
-AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder"
+AVOID_LINK = "replace the link by a copy, keep its target first, or make it relative if it points within the folder"
 
 
-async def describe_link_to_temporary(block: BlockState, timeout: float | None, *, stays: bool) -> str:
-    """Describe a symbolic link in the block's thing that depends on another temporary path, or return "".
+async def refuse_link_to_temporary(block: BlockState, method: str, timeout: float | None) -> None:
+    """Raise `InvalidArgument` if a symbolic link in the block's thing depends on another temporary path.
 
-    `stays` is True if the thing keeps its name, and False if it is about to be renamed.
+    `method` is the program's call. Only `keep_as` takes the thing's own name away.
     """
-    find_links = partial(results.find_links_to_temporary, block.path, stays)
-    # The search gets its own thread, because the event loop's default thread pool may be full.
-    links = await block.runner.run_on_disk(find_links, pool=ThreadPoolExecutor(1))
+    if places.is_in_bucket(block.place) or not (path_is_folder(block.path) or path_is_link(block.path)):
+        return
+    links = await block.runner.run_on_disk(results.find_links_to_temporary, block.path, method != "keep_as")
     for name, link in links.items():
-        with suppress(GarbageTruckError):
-            owner = await block.runner.run(
-                block.leasing.find_owner(places.split_into_root_and_path(str(name)), "", "", timeout)
-            )
-            if owner.is_kept:
-                continue
-        return f"{link} is a link to or through the temporary {name}; {AVOID_LINK}"
-    return ""
+        if not await block.runner.run(block.leasing.is_kept(places.split_into_root_and_path(str(name)), timeout)):
+            raise invalid(method, f"{link} is a link to or through the temporary {name}; {AVOID_LINK}")

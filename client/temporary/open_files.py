@@ -1,8 +1,10 @@
-"""Finds the files of a thing that the program is still writing. `keep_as` refuses them, and `hand_over` warns."""
+"""Finds the files of a thing that the program still has open, and makes the thing durable all the same."""
 
 import asyncio
 
-from garbagetruck.client.temporary import results
+from garbagetruck.client.durability import buffers, descriptors, syncing
+from garbagetruck.client.durability.descriptors import OpenFile
+from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.state import BlockState
 
 DESCRIPTORS_PER_YIELD = 50
@@ -12,11 +14,26 @@ The search runs on the event loop, because on a separate thread it would have to
 """
 
 
-async def find_open_for_writing(block: BlockState) -> dict[int, str]:
-    """Return the files at or below the block's path that this process has open for writing, by file descriptor."""
+async def find(block: BlockState) -> list[OpenFile]:
+    """Return the files at or below the block's path that this process has open."""
     found = []
-    for count, each in enumerate(results.scan_open_descriptors(block.path), 1):
+    for count, each in enumerate(descriptors.scan(block.path), 1):
         found.append(each)
         if count % DESCRIPTORS_PER_YIELD == 0 and block.runner.may_suspend():
             await asyncio.sleep(0)
-    return dict(filter(None, found))
+    return list(filter(None, found))
+
+
+def name_one_being_written(opened: list[OpenFile]) -> str:
+    """Return the path of a file that is open for writing, or ""."""
+    return min((each.path for each in opened if each.is_writing), default="")
+
+
+async def flush_and_sync(block: BlockState) -> list[OpenFile]:
+    """Do for the block's thing what `make_durable` does, without blocking the event loop. Return its open files."""
+    if places.is_in_bucket(block.place):
+        return []
+    opened = await find(block)
+    buffers.flush(opened)  # this stays on the caller's thread, because text files are not thread-safe
+    await block.runner.run_on_disk(syncing.sync_with_parents, block.path, opened)
+    return opened

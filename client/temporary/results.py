@@ -10,9 +10,8 @@ import os
 import re
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,6 +19,8 @@ from garbagetruck.base.files import path_is_folder
 from garbagetruck.base.mounts import mount_id
 from garbagetruck.base.nfs import iter_path_lookups
 from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.client.durability import syncing
+from garbagetruck.client.durability.descriptors import OpenFile
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
 
@@ -28,7 +29,6 @@ PERMISSIONS = 0o777
 
 Setuid is excluded, because the two files may have different owners.
 """
-LINK_SEARCH_ENTRIES_MAX = 100_000
 
 
 def check_destination(destination: Path, *, is_folder: bool) -> None:
@@ -82,38 +82,15 @@ def _walk(thing: Path) -> Iterator[tuple[Path, int]]:
                     yield from _walk(Path(each))
 
 
-def scan_open_descriptors(thing: Path) -> Iterator[tuple[int, str] | None]:
-    """Yield one item for each open file descriptor of this process, to find those that write to `thing` or below it.
-
-    The item is (descriptor, path) for such a descriptor, and None for any other. This reads /proc, so it finds nothing
-    outside Linux.
-
-    It would be faster to open the file and ask the kernel whether it has writers. But closing the file again would
-    release this process's POSIX locks on it, such as SQLite's.
-    """
-    real = os.path.realpath(thing)
-    with suppress(OSError), os.scandir("/proc/self/fd") as links:
-        for link in links:
-            with suppress(OSError):  # the link's own mode shows whether the file was opened for writing
-                file = os.readlink(link)  # noqa: PTH115 - `pathlib` is too slow for thousands of descriptors
-                is_within = f"{file}/".startswith(f"{real}/") and os.path.lexists(file)
-                is_writing = is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
-                yield (int(link.name), file) if is_writing else None
-
-
 def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
     """Find the symbolic links in `thing` that lead to or through a temporary file or folder outside it.
 
-    Returns one link for each such temporary path. `stays` says whether `thing` will remain at its current path:
-
-    - If False, `thing` is about to be renamed. A link then also counts if it uses the current name of `thing`, or of a
-      temporary folder above it.
-    - If True, only the first `LINK_SEARCH_ENTRIES_MAX` entries are searched.
+    Returns one link for each such temporary path. `stays` is False if `thing` is about to be renamed. A link then also
+    counts if it uses the current name of `thing`, or of a temporary folder above it.
     """
     real = thing.parent.resolve() / thing.name
     found = {}
-    entries_max = LINK_SEARCH_ENTRIES_MAX if stays else None
-    for link, mode in islice(_walk(real), entries_max):
+    for link, mode in _walk(real):
         if not stat.S_ISLNK(mode):
             continue
         for step in iter_path_lookups(Path(link.name), link.parent):
@@ -133,7 +110,9 @@ def copy_into_open_file(source: Path, into: BinaryIO) -> None:
         shutil.copyfileobj(file, into)
 
 
-def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode: int | None) -> None:
+def set_permissions_and_sync(
+    result: Path, source: Path, destination: Path, mode: int | None, open_files: Iterable[OpenFile] = ()
+) -> None:
     """Give the file or folder `result` the owner, group and mode that it must have at `destination`, and fsync it."""
     result_stat = result.stat()
     source_stat = source.stat()
@@ -160,9 +139,7 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
         with suppress(OSError):
             os.chown(result, -1, gid)
     if is_folder:
-        for each, kind in reversed([*_walk(result)]):
-            if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
-                fsync_paths(each)
+        syncing.sync_tree(result, open_files)
     new_mode = default_mode if mode is None else mode
     if is_folder:
         new_mode |= result_stat.st_mode & stat.S_ISGID
@@ -170,10 +147,8 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
     _set_attributes_and_sync(result, new_mode, new_uid, is_required=mode is not None)
 
 
-def _set_attributes_and_sync(
-    path: Path, mode: int | None = None, uid: int | None = None, *, is_required: bool = False
-) -> None:
-    """Set the mode and owner of `path`, if given, and fsync it. A refused `chmod` raises only if `is_required`.
+def _set_attributes_and_sync(path: Path, mode: int, uid: int | None, *, is_required: bool) -> None:
+    """Set the mode and any given owner of `path`, and fsync it. A refused `chmod` raises only if `is_required`.
 
     The file is opened before its mode is changed, because the new mode may forbid opening it. On Windows, it must be
     opened for writing, or it cannot be synced.
@@ -182,10 +157,9 @@ def _set_attributes_and_sync(
         return
     descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
     try:
-        if mode is not None:
-            ignored_errors = () if is_required else (PermissionError,)  # some file systems do not allow `chmod`
-            with suppress(*ignored_errors):
-                path.chmod(mode)
+        ignored_errors = () if is_required else (PermissionError,)  # some file systems do not allow `chmod`
+        with suppress(*ignored_errors):
+            path.chmod(mode)
         if uid is not None:
             with suppress(OSError):  # only root may change the owner; doing so last clears the setuid bit
                 os.fchown(descriptor, uid, -1)
@@ -207,12 +181,8 @@ def _umask() -> int:
     return umask
 
 
-def rename_to_destination(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
-    """Rename the file or folder `result` to `destination`, and create any missing parent folders.
-
-    Return the folders that the caller must fsync to make the rename durable.
-    """
-    present = places.nearest_existing_path(destination.parent)
+def rename_to_destination(result: Path, destination: Path, *, is_in_root: bool) -> None:
+    """Rename the file or folder `result` to `destination`, and create any missing parent folders."""
     mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
         raise _build_file_exists_error(destination)
@@ -229,10 +199,3 @@ def rename_to_destination(result: Path, destination: Path, *, is_in_root: bool) 
         raise
     if is_read_only:
         destination.chmod(mode)
-    return [each for each in destination.parents if each.is_relative_to(present)]
-
-
-def fsync_paths(*paths: Path) -> None:
-    for each in paths:
-        with suppress(PermissionError):  # a file that this user cannot open cannot be synced
-            _set_attributes_and_sync(each)

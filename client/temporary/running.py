@@ -5,8 +5,9 @@ so it never suspends and needs no event loop.
 """
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any
 
 from garbagetruck.client.connection.connection import Connection
@@ -35,10 +36,21 @@ class Runner:
             work = self.brief_wait.run(work)
         return await self._connection.run(work) if self.may_suspend() else self._connection.run_blocking(work)
 
-    async def run_on_disk[T](
-        self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
-    ) -> T:
+    async def run_on_disk[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""
-        if not self.may_suspend():
-            return work(*arguments)
-        return await asyncio.get_running_loop().run_in_executor(pool, work, *arguments)
+        return await run_on_new_thread(work, *arguments) if self.may_suspend() else work(*arguments)
+
+
+async def run_on_new_thread[T](work: Callable[..., T], *arguments: object) -> T:
+    """Call a blocking function on a thread of its own, because the event loop's pool may be full or shut down."""
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(work(*arguments))
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="garbagetruck-disk").start()
+    return await asyncio.wrap_future(outcome)

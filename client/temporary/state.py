@@ -71,6 +71,10 @@ class BlockState:
     """True for the block of `take_over`."""
     is_kept_as = False
     """True if `keep_as` has renamed the thing to a path in a root, or if the thing is the copy that `keep_as` makes."""
+    is_keep_interrupted = False
+    """True if a `keep` was cancelled before its request. Like one that is cancelled later, it is still completed."""
+    is_for_rows = False
+    """True if the block creates its file in a place whose files rows hold, so that a row may make it permanent."""
     is_open = False
     ticket = ""
     """The ticket with which the block is entered, or ""."""

@@ -18,9 +18,9 @@ class Mounts:
         """Another device."""
         self._mount("-t", "tmpfs", "-o", options, "tmpfs", str(point))
 
-    def image(self, image: Path, point: Path) -> None:
+    def image(self, image: Path, point: Path, options: str = "defaults") -> None:
         """A file system in a file."""
-        self._mount("-o", "loop", str(image), str(point))
+        self._mount("-o", f"loop,{options}", str(image), str(point))
 
     def bind(self, source: Path, point: Path) -> None:
         """Another place of the same device, whose number does not tell."""

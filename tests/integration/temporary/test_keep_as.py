@@ -141,4 +141,4 @@ def test_content_is_on_the_disk_before_its_name(folder, monkeypatch):
     with temp_dir() as work:
         (work / "a").touch()
         work.keep_as(folder / "new/site")
-    assert steps == [work / "a", work.path, work.path, "renamed", folder / "new", folder]
+    assert steps[:6] == [work.path, work / "a", work.path, "renamed", folder / "new", folder]

@@ -1,4 +1,4 @@
-"""Flushes the write buffers of the Python file objects that belong to given file descriptors.
+"""Flushes the write buffers of the Python file objects that belong to given open files.
 
 Python has no list of its open files, so this module searches all objects in the process. Those objects belong to the
 program and its libraries, so the search calls none of their methods. Even `fileno()` can raise, or make a spooled
@@ -11,12 +11,12 @@ import io
 import os
 import weakref
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import chain, compress, starmap
 from typing import Any
 
-from garbagetruck.base.nfs import is_nfs
+from garbagetruck.client.durability.descriptors import OpenFile
 
 BUFFER_TYPE_IDS = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
 """The ids of the types that buffer writes. Comparing ids avoids calling `__hash__` on another library's metaclass."""
@@ -25,10 +25,12 @@ INNER_ATTRIBUTES = {io.TextIOWrapper: "buffer", io.BufferedWriter: "raw", io.Buf
 LAYERS_MAX = 8
 
 
-def flush(descriptors: Collection[int]) -> None:
-    """Write the buffers of these descriptors to their files. Raises `OSError` if such a file cannot be written."""
+def flush(open_files: Iterable[OpenFile]) -> None:
+    """Write the buffers of these files to the kernel. Raises `OSError` if such a file cannot be written."""
     # Flushing a pipe could block, and a descriptor may be closed by now.
-    files = set(filter(os.path.isfile, descriptors))
+    files = set(filter(os.path.isfile, (each.descriptor for each in open_files if each.is_writing)))
+    if not files:
+        return
     in_order: deque[Any] = deque()
     for buffer in _all_buffers():
         with suppress(ValueError, AttributeError):  # the buffer is closed, detached or not fully initialized
@@ -41,9 +43,6 @@ def flush(descriptors: Collection[int]) -> None:
     for buffer in in_order:
         with suppress(ValueError):  # another thread has closed it
             buffer.flush()
-    for each in filter(os.path.isfile, files):
-        if is_nfs(os.fstat(each).st_dev):  # other machines see only the data that has reached the NFS server
-            os.fsync(each)
 
 
 def _all_buffers() -> list[Any]:
