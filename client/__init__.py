@@ -98,7 +98,7 @@ from garbagetruck.client.records.overview import (
 )
 from garbagetruck.client.records.story import FileRows, Obstacle, Story
 from garbagetruck.client.session import Session
-from garbagetruck.client.shared import erase, take_over, temp_dir, temp_file, use
+from garbagetruck.client.shared import erase, temp_dir, temp_file, use
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
 from garbagetruck.client.temporary.blocks import AsyncTemporary, Temporary
 from garbagetruck.client.truck import Truck, connect
@@ -220,7 +220,6 @@ __all__ = [
     "erase",
     "host_id",
     "real_world",
-    "take_over",
     "temp_dir",
     "temp_file",
     "use",

@@ -1,4 +1,4 @@
-"""The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use`, `take_over` and `erase`.
+"""The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use` and `erase`.
 
 The client is created at first use from the GARBAGETRUCK_* environment variables, and again whenever they change. If no
 `with` block is open and no keep is pending, it closes before a fork and at exit. It never closes while a block is open
@@ -53,6 +53,7 @@ VARIABLES = tuple(
         "NAMESPACE",
         "TOKEN",
         "TOKEN_FILE",
+        "INSECURE_PLAINTEXT",
         "TLS_AUTHORITY",
         "TLS_CERTIFICATE",
         "TLS_KEY",
@@ -407,7 +408,7 @@ if TYPE_CHECKING:
         """
 
     def use(
-        path: Location | Temporary,
+        path: Location | bytes | Temporary,
         *,
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,
@@ -437,6 +438,7 @@ if TYPE_CHECKING:
                 root.
             TargetInUse: On entering, if the file is leased in another namespace.
             TargetOverlaps: On entering, if the path is a permanent folder that contains temporary files.
+            PreconditionFailed: On entering, if the file may be deleted, but no lease can protect it.
             Unavailable: On entering, if the cluster cannot be reached.
             LeaseLost: On leaving, if the file may have been deleted during the block.
 
@@ -446,44 +448,8 @@ if TYPE_CHECKING:
                 upload.end_ticket()
         """
 
-    def take_over(
-        ticket: str | bytes,
-        *,
-        grace: Duration | None = None,
-        ttl: Duration = TTL_S_DEFAULT,
-        labels: Mapping[str, str] = NOTHING,
-    ) -> Temporary:
-        """Protect a ticket's file during the block, and end the ticket if the block completes.
-
-        Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
-        such as `keep_as`, has failed and was not repeated. Any other exit ends the ticket, including `return` and
-        `break`. To decide for yourself when the ticket ends, call `use` and `end_ticket` instead.
-
-        Args:
-            ticket: The string that `hand_over` returned.
-            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
-                sets the default and the minimum.
-            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
-                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
-            labels: Key-value labels for the lease. The default is a label that names this program.
-
-        Returns:
-            A context manager that protects the file on entering, and has its `path`.
-
-        Raises:
-            Gone: On entering, if the file has been deleted, as can happen when a queue delivers the ticket twice.
-            ResourceBeingCleaned: On entering, if the file is being erased. That may still be cancelled.
-            InvalidArgument: `ticket` is not a ticket of this cluster and namespace.
-            Unavailable: On entering, if the cluster cannot be reached.
-            LeaseLost: On leaving, if the file may have been deleted during the block.
-
-        Example:
-            with garbagetruck.take_over(ticket) as upload:
-                upload.keep_as(upload.path.parent / "picture.jpg")
-        """
 
 else:
     temp_dir = SHARED.temp_dir
     temp_file = SHARED.temp_file
     use = SHARED.use
-    take_over = SHARED.take_over

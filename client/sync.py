@@ -554,8 +554,6 @@ class SyncTruck(SyncWrapper[Truck]):
     """Create a temporary file for a `with` block. See `garbagetruck.temp_file`."""
     use = make_converting_method(Truck.use, _return_unchanged)
     """Protect an existing file during a `with` block. See `garbagetruck.use`."""
-    take_over = make_converting_method(Truck.take_over, _return_unchanged)
-    """Protect a ticket's file during a `with` block, then end the ticket. See `garbagetruck.take_over`."""
     work = make_blocking_until_signal(Truck.work)
     """Run a worker that deletes things with your function, until Ctrl-C or SIGTERM. See `Truck.work`."""
     handlers = make_blocking(Truck.handlers)

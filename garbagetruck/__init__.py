@@ -6,7 +6,7 @@ lease has ended and a waiting time (the *grace*) has passed, the GarbageTruck cl
 Start with these functions, which work in both `with` and `async with`:
 
 - `temp_file` and `temp_dir` create a temporary file or folder.
-- `use` and `take_over` protect a temporary file or folder that another program has created.
+- `use` protects a temporary file or folder that another program has created.
 
 `erase` deletes a file for good, also if it was kept or is in the trash.
 
@@ -82,7 +82,6 @@ lazy from garbagetruck.client import (
     connect_sync,
     erase,
     host_id,
-    take_over,
     temp_dir,
     temp_file,
     use,
@@ -136,7 +135,6 @@ __all__ = [
     "connect_sync",
     "erase",
     "host_id",
-    "take_over",
     "temp_dir",
     "temp_file",
     "use",

@@ -11,7 +11,6 @@ from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.client.session.tracked_lease import TrackedLease
-from garbagetruck.client.temporary import ending
 from garbagetruck.client.temporary.creating import Creation
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
@@ -207,20 +206,9 @@ def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
 
 
 @mutant(
-    guard="tickets: failed blocks",
-    breaks="I1",
-    catcher=make_programs_catcher("temp", "take_over", "slow", names="a ticket"),
-)
-def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
-    """A failed job ends its ticket, so its file is gone when the queue delivers the ticket again."""
-    end_block = ending.end_block
-    patch.setattr(ending, "end_block", lambda block, error: end_block(block, None))
-
-
-@mutant(
     guard="tickets: their end",
     breaks="I4",
-    catcher=make_programs_catcher("temp", "take_over", "slow", names=LEFT_BEHIND),
+    catcher=make_programs_catcher("temp", "receive", "slow", names=LEFT_BEHIND),
 )
 def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
     """A successful job does not end its ticket, so its file stays until the ticket expires."""
@@ -250,10 +238,10 @@ def use_takes_no_lease_for_a_part(patch: Patch) -> None:
 @mutant(
     guard="tickets: limits",
     breaks="I12",
-    catcher=make_programs_catcher("disk_alarm", "temp", "take_over", names="I12: "),
+    catcher=make_programs_catcher("disk_alarm", "temp", "receive", names="I12: "),
 )
 def an_alarm_refuses_a_ticket(patch: Patch) -> None:
-    """An active alarm stops consumers from taking over their uploads, until the tickets have expired."""
+    """An active alarm stops consumers from using their uploads, until the tickets have expired."""
     patch.setattr(admissions, "ticket_admits", lambda *_: False)
 
 

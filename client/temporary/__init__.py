@@ -1,4 +1,4 @@
-"""Decides what `temp_dir`, `temp_file`, `use` and `take_over` lease, and when those leases end.
+"""Decides what `temp_dir`, `temp_file` and `use` lease, and when those leases end.
 
 When a thing's last lease ends, the cluster deletes it. So a block protects its thing before the program sees it, and
 until the program has left the block (I15).
@@ -11,10 +11,10 @@ Terms:
   and a path within that root.
 - A *fallback thing* is the thing of a block with `fallback=True`, whether it is leased or has fallen back.
 
-`functions` has the four public functions, and `blocks` the context managers that they return. These pass each step to
+`functions` has the three public functions, and `blocks` the context managers that they return. These pass each step to
 the module with its rule, together with the block's `BlockState`:
 
-- A block begins in `entering`, which runs `creating` for `temp_dir` and `temp_file`, or `using` for the other two.
+- A block begins in `entering`, which runs `creating` for `temp_dir` and `temp_file`, or `using` for `use`.
 - The program's calls are in `keep`, `keep_as`, `hand_over` and `end_ticket`.
 - A block ends in `ending`.
 - `leases_and_locks` takes and releases the lease and the file lock, in the right order.

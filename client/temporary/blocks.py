@@ -1,4 +1,4 @@
-"""The context managers that `temp_dir`, `temp_file`, `use` and `take_over` return, as users see them.
+"""The context managers that `temp_dir`, `temp_file` and `use` return, as users see them.
 
 Each method only leads to the module that has its rule. The package's first page lists these modules.
 """
@@ -26,7 +26,7 @@ from garbagetruck.v1.temporary_pb2 import Place
 
 
 class AsyncTemporary(Protocol):
-    """The type of the value that `async with` gives you for `temp_file`, `temp_dir`, `use` and `take_over`.
+    """The type of the value that `async with` gives you for `temp_file`, `temp_dir` and `use`.
 
     At run time the value is a `Temporary`. This protocol tells type checkers and editors that its methods must be
     awaited.
@@ -119,7 +119,7 @@ class AsyncTemporary(Protocol):
     async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
         """Create a ticket: a string that protects the file or folder after this block, for another program to use.
 
-        The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
+        The receiver passes the ticket to `use`. Treat the ticket like a password. Close the file before
         this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
         that it has created for a temporary file, so you can simply call it again.
 
@@ -145,7 +145,7 @@ class AsyncTemporary(Protocol):
         """
 
     async def end_ticket(self) -> None:
-        """End the ticket that was passed to `use` or `take_over`, so that the file can be deleted after this block.
+        """End the ticket that was passed to `use`, so that the file can be deleted after this block.
 
         Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
         cluster does not respond, the client ends the ticket later, or the ticket expires.
@@ -165,9 +165,9 @@ class AsyncTemporary(Protocol):
 class Temporary(ShortTracebacks, ABC):
     """A file, folder, object or prefix that is protected from deletion during one `with` block.
 
-    `temp_file`, `temp_dir`, `use` and `take_over` return this context manager. You can enter it only once. Under `async
-    with`, await its methods. `str()` returns the path or URL. For a local file or folder, you can pass the object
-    wherever a path is expected, as in `open(file)` or `folder / "name"`.
+    `temp_file`, `temp_dir` and `use` return this context manager. You can enter it only once. Under `async with`,
+    await its methods. `str()` returns the path or URL. For a local file or folder, you can pass the object wherever a
+    path is expected, as in `open(file)` or `folder / "name"`.
     """
 
     def __init__(self, borrow: Borrow, terms: Terms) -> None:
@@ -308,7 +308,7 @@ class Temporary(ShortTracebacks, ABC):
     def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
         """Create a ticket: a string that protects the file or folder after this block, for another program to use.
 
-        The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
+        The receiver passes the ticket to `use`. Treat the ticket like a password. Close the file before
         this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
         that it has created for a temporary file, so you can simply call it again.
 
@@ -339,7 +339,7 @@ class Temporary(ShortTracebacks, ABC):
         return cast("str", self._run_or_return_coroutine(call, partial(hand_over.run, block, ttl_ms, timeout)))
 
     def end_ticket(self) -> None:
-        """End the ticket that was passed to `use` or `take_over`, so that the file can be deleted after this block.
+        """End the ticket that was passed to `use`, so that the file can be deleted after this block.
 
         Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
         cluster does not respond, the client ends the ticket later, or the ticket expires.
@@ -433,13 +433,12 @@ class New(Temporary):
 
 
 class Existing(Temporary):
-    """The context manager of `use` and `take_over`. `named` is a path, a URL, a ticket or another `Temporary`."""
+    """The context manager of `use`. `named` is a path, a URL, a ticket or another `Temporary`."""
 
-    def __init__(self, borrow: Borrow, terms: Terms, named: object, *, takes_over: bool) -> None:
+    def __init__(self, borrow: Borrow, terms: Terms, named: object) -> None:
         super().__init__(borrow, terms)
         self._location = str(named) if isinstance(named, Temporary) else named
-        self._state.takes_over = takes_over
-        self._state.ticket = using.parse_ticket(named, takes_over=takes_over)
+        self._state.ticket = using.parse_ticket(named)
 
     @override
     def _begin(self) -> Awaitable[None]:

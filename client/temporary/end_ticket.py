@@ -1,7 +1,7 @@
 """The steps of `Temporary.end_ticket`, which ends the ticket with which a block was entered.
 
-A block ends its ticket only if the program calls `end_ticket`, or if it is a `take_over` that completes (see `ending`).
-The ticket ends before the block's lease does, unless that request fails and has to be sent again later.
+A block ends its ticket only if the program calls `end_ticket`. The ticket ends before the block's lease does,
+unless that request fails and has to be sent again later.
 """
 
 import asyncio

@@ -25,7 +25,6 @@ from garbagetruck.client.temporary import (
     places,
 )
 from garbagetruck.client.temporary.calls import Stage
-from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState
 
 END_UNDELIVERED_TICKET_S = 1.0
@@ -33,7 +32,6 @@ END_UNDELIVERED_TICKET_S = 1.0
 
 If the ticket has not ended by then, later heartbeats keep trying.
 """
-STAYS_OPEN = "stays open, because a call in its `with` block has failed; if the job is done anyway, call end_ticket"
 
 
 async def end_block(block: BlockState, error: BaseException | None) -> None:
@@ -78,7 +76,7 @@ async def _end_leases(block: BlockState, error: BaseException | None) -> None:
     if may_check_disk and thing.lease_block and places.is_local_path_absent(thing.place):
         thing.lease_block.record_file_moved_or_removed(kept_as=block.is_kept_as)
     # The final steps are chosen now, because a call such as `keep` in another task can progress during the exit.
-    final_steps = _plan_final_steps(block, error) if block.calls or block.takes_over else None
+    final_steps = _plan_final_steps(block, error) if block.calls else None
     leave = partial(_run_final_steps_and_release, block, final_steps)
     if not block.runner.is_async:
         connection.run_exit_blocking(leave, error)
@@ -93,18 +91,14 @@ def _plan_final_steps(block: BlockState, error: BaseException | None) -> Callabl
 
     - completes a pending `keep`,
     - raises if the program forgot to await a method,
-    - ends the ticket with which the block was opened, if that is due, and
+    - completes a pending `end_ticket`, and
     - tries to end any ticket that a failed `hand_over` has created.
     """
     find = block.calls.find
     problem = block.describe_missing_await()
     if not problem and find(Stage.RUNNING, "keep_as"):
         problem = f"keep_as() has not finished, so nothing protects {block}; await it in the block"
-    completed_take_over = error is None and block.takes_over and not find(Stage.DONE, "end_ticket")
-    if completed_take_over and find(Stage.FAILED):
-        logger.warning("the ticket of %s %s", block, STAYS_OPEN)
-    ends_by_take_over = completed_take_over and not find(Stage.FAILED)
-    should_end_ticket = ends_by_take_over or bool(error is None and find(Stage.OPEN, "end_ticket"))
+    should_end_ticket = error is None and find(Stage.OPEN, "end_ticket")
     keeps = block.is_keep_interrupted or find(Stage.OPEN, "keep")
     ends_ticket = should_end_ticket and not block.calls.find_call_blocking_ticket_end()
 

@@ -1,4 +1,4 @@
-"""The public functions `temp_dir`, `temp_file`, `use` and `take_over`, as methods that every client inherits."""
+"""The public functions `temp_dir`, `temp_file` and `use`, as methods that every client inherits."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ TTL_S_DEFAULT = 10.0
 
 
 class TemporaryCalls(ShortTracebacks, ABC):
-    """The base class that gives a client the methods `temp_dir`, `temp_file`, `use` and `take_over`.
+    """The base class that gives a client the methods `temp_dir`, `temp_file` and `use`.
 
     `shared.py` repeats their signatures and docstrings for editors. A test checks that the copies are equal.
     """
@@ -128,7 +128,7 @@ class TemporaryCalls(ShortTracebacks, ABC):
 
     def use(
         self,
-        path: Location | Temporary,
+        path: Location | bytes | Temporary,
         *,
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,
@@ -158,6 +158,7 @@ class TemporaryCalls(ShortTracebacks, ABC):
                 root.
             TargetInUse: On entering, if the file is leased in another namespace.
             TargetOverlaps: On entering, if the path is a permanent folder that contains temporary files.
+            PreconditionFailed: On entering, if the file may be deleted, but no lease can protect it.
             Unavailable: On entering, if the cluster cannot be reached.
             LeaseLost: On leaving, if the file may have been deleted during the block.
 
@@ -166,45 +167,7 @@ class TemporaryCalls(ShortTracebacks, ABC):
                 print(upload.path.read_bytes())
                 upload.end_ticket()
         """
-        return Existing(self._borrow, Terms(grace, ttl, labels), path, takes_over=False)
-
-    def take_over(
-        self,
-        ticket: str | bytes,
-        *,
-        grace: Duration | None = None,
-        ttl: Duration = TTL_S_DEFAULT,
-        labels: Mapping[str, str] = NOTHING,
-    ) -> Temporary:
-        """Protect a ticket's file during the block, and end the ticket if the block completes.
-
-        Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
-        such as `keep_as`, has failed and was not repeated. Any other exit ends the ticket, including `return` and
-        `break`. To decide for yourself when the ticket ends, call `use` and `end_ticket` instead.
-
-        Args:
-            ticket: The string that `hand_over` returned.
-            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
-                sets the default and the minimum.
-            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
-                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
-            labels: Key-value labels for the lease. The default is a label that names this program.
-
-        Returns:
-            A context manager that protects the file on entering, and has its `path`.
-
-        Raises:
-            Gone: On entering, if the file has been deleted, as can happen when a queue delivers the ticket twice.
-            ResourceBeingCleaned: On entering, if the file is being erased. That may still be cancelled.
-            InvalidArgument: `ticket` is not a ticket of this cluster and namespace.
-            Unavailable: On entering, if the cluster cannot be reached.
-            LeaseLost: On leaving, if the file may have been deleted during the block.
-
-        Example:
-            with garbagetruck.take_over(ticket) as upload:
-                upload.keep_as(upload.path.parent / "picture.jpg")
-        """
-        return Existing(self._borrow, Terms(grace, ttl, labels), ticket, takes_over=True)
+        return Existing(self._borrow, Terms(grace, ttl, labels), path)
 
     @abstractmethod
     def _borrow(self, block: BlockState) -> Leasing:

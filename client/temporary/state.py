@@ -23,7 +23,7 @@ from garbagetruck.client.temporary.running import Runner
 from garbagetruck.v1.temporary_pb2 import Place
 
 FORKED_IN_BLOCK = (
-    "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
+    "this process was forked within a block of temp_dir, temp_file or use, and cannot reach the cluster. "
     'Start it with multiprocessing.get_context("spawn"). Do so for a pool, too, which may fork at its first job or '
     "while another thread is in a block. A forked child may only write into the folder of its parent's open block"
 )
@@ -67,8 +67,6 @@ class BlockState:
     """The session of the block's leases. It is set with the first of them."""
     is_maker = False
     """True if the block creates its thing, as `temp_dir` and `temp_file` do."""
-    takes_over = False
-    """True for the block of `take_over`."""
     is_kept_as = False
     """True if `keep_as` has renamed the thing to a path in a root, or if the thing is the copy that `keep_as` makes."""
     is_keep_interrupted = False

@@ -1,4 +1,4 @@
-"""The beginning of a `use` or `take_over` block: it finds the resource that owns a thing, and leases that.
+"""The beginning of a `use` block: it finds the resource that owns a thing, and leases that.
 
 A path is protected together with the temporary folders that it leads through. A thing that no resource owns is
 permanent, and gets no lease.
@@ -114,17 +114,12 @@ def _is_leased_by_open_block(block: BlockState, location: str) -> bool:
 # -- Telling a ticket from a path --------------------------------------------------------------------------------------
 
 
-def parse_ticket(named: object, *, takes_over: bool) -> str:
-    """Return the ticket that the argument of `use` or `take_over` is, or "" if it names a location."""
-    ticket = ""
+def parse_ticket(named: object) -> str:
+    """Return the ticket that the argument of `use` is, or "" if it names a location."""
     text = named.decode(errors="replace") if isinstance(named, bytes) else named  # queues often deliver bytes
-    if isinstance(text, Path) and not takes_over:
+    if isinstance(text, Path):
         text = str(text)
-    if isinstance(text, str) and (takes_over or is_ticket(text)):
-        ticket = text.strip()
-    if takes_over and not ticket:
-        raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
-    return ticket
+    return text.strip() if isinstance(text, str) and is_ticket(text) else ""
 
 
 def is_ticket(text: str) -> bool:

@@ -39,8 +39,10 @@ async def upload(request: web.Request) -> web.Response:
 @routes.post("/pictures/{picture}/send")
 async def send(request: web.Request) -> web.Response:
     """The ticket ends only if the processing service has answered. Otherwise the customer can send it again."""
-    async with garbagetruck.take_over(await request.text()) as draft:
-        return web.json_response(text=await put(os.environ["PROCESSING_URL"], f"pictures/{draft.path.stem}"))
+    async with garbagetruck.use(await request.text()) as draft:
+        answer = await put(os.environ["PROCESSING_URL"], f"pictures/{draft.path.stem}")
+        await draft.end_ticket()
+    return web.json_response(text=answer)
 
 
 async def put(service: str, path: str, **content: object) -> str:

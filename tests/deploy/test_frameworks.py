@@ -55,8 +55,10 @@ app = Celery(broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 app.set_default()
 @app.task
 def check(ticket):
-    with garbagetruck.take_over(ticket) as file:
-        return file.hand_over("7d")
+    with garbagetruck.use(ticket) as file:
+        onward = file.hand_over("7d")
+        file.end_ticket()
+        return onward
 """,
     "imports.py": '''
 import os, time

@@ -286,8 +286,9 @@ def test_a_narrow_grant_uses_its_own_names_and_any_ticket(site):
     assert lease.holder.startswith("narrow-temp@")
     assert upload.path.parent == site.root / "go/incoming"
     assert upload.path.parent.stat().st_mode == site.root.stat().st_mode
-    with site.app.take_over(upload.finish("narrow")) as received:
+    with site.app.use(upload.finish("narrow")) as received:
         assert received.path.read_text() == "narrow"
+        received.end_ticket()
     until(lambda: not upload.path.exists())
 
     original, ticket = site.ticket("outside the grant")
@@ -329,8 +330,9 @@ def test_i18_the_file_stays_while_the_program_is_stopped(site):
 def test_the_group_may_read_a_new_file_whatever_the_umask(site):
     command = [site.example / "uploads", "send"]
     ticket = subprocess.check_output(command, env=os.environ | site.variables("app"), input="", text=True, umask=0o077)
-    with site.connect("app") as truck, truck.take_over(ticket) as received:
+    with site.connect("app") as truck, truck.use(ticket) as received:
         assert received.path.stat().st_mode & 0o777 == 0o640
+        received.end_ticket()
 
 
 def test_i15_the_file_outlives_its_node_and_goes_after_a_kill(site):

@@ -134,11 +134,11 @@ def test_a_ticket_finds_a_folder_that_was_cached_as_missing(site, app, other):
 
     site.type(f"NAME=python; {look}", user=USER)
     ticket = other(produce.format(f"{ROOT}/late-python"))
-    assert app(f"with gt.take_over({ticket!r}) as file: text = file.path.read_text()\ntext") == "upload"
+    assert app(f"with gt.use({ticket!r}) as file: text = file.path.read_text()\ntext") == "upload"
 
     site.type(f"NAME=node; {look}", user=USER)
     ticket = other(produce.format(f"{ROOT}/late-node"))
-    take = f"gt.takeOver('{ticket}', (file) => require('fs').readFileSync(file.path, 'utf8')).then(console.log)"
+    take = f"gt.use('{ticket}', (file) => require('fs').readFileSync(file.path, 'utf8')).then(console.log)"
     assert site.node_js(take) == "upload\n"
 
 

@@ -75,7 +75,8 @@ def test_i1_a_root_moves_to_nfs_and_one_machine_grows_to_three(site):
     move(site, "first", NODES)
 
     site.type("garbagetruck leader transfer --to n2.example.com")
-    upload = site.program("n3")(f"with gt.take_over({ticket!r}) as file: assert file.path.read_text()\nfile.path")
+    receive = f"with gt.use({ticket!r}) as file: assert file.path.read_text(); file.end_ticket()\nfile.path"
+    upload = site.program("n3")(receive)
     site.until_gone(upload)
     site.type(f"garbagetruck trash restore {trashed} --root {ROOT}", "n3", USER)
     assert [f"{ROOT}/{site.on_server(each)}" for each in (kept, trashed)] == [kept, trashed]

@@ -101,8 +101,9 @@ def test_blob_lives_until_its_ticket_has_been_used(site, app):
         assert re.fullmatch(r"tmp/gt0\w{13}\.jpg", key)
         ticket = upload.hand_over("1h")
     stays(site, key)
-    with app.take_over(ticket) as received:
+    with app.use(ticket) as received:
         assert str(received) == f"az://media/{key}"
+        received.end_ticket()
     goes(site, key)
     refuses("^GONE", app.use, str(received))
 
@@ -160,7 +161,8 @@ def test_grants_name_places_in_containers(site, app, monkeypatch):
         ticket = upload.hand_over("1h")
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("receiver"))
     refuses("^PERMISSION_DENIED", app.use, str(upload))
-    app.take_over(ticket).leave()
+    with app.use(ticket) as received:
+        received.end_ticket()
     goes(site, key)
 
 

@@ -173,11 +173,12 @@ def test_i1_reader_finishes_first(site, reader, ends_with):
             assert path.read_text() == "picture"
     if ends_with == "erasure":
         site.erase(path)
-        with pytest.raises(garbagetruck.Gone), site.truck.take_over(ticket):
+        with pytest.raises(garbagetruck.Gone), site.truck.use(ticket):
             pass
     else:
-        with site.truck.take_over(ticket):
+        with site.truck.use(ticket) as received:
             assert path.exists()
+            received.end_ticket()
         until(lambda: site.explain(path).resource is None)
         assert (path.exists(), site.count_entries(path)) == (True, 1)
 

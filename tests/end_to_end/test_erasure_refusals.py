@@ -101,11 +101,10 @@ def test_i20_ticket_is_gone_only_once_its_file_is(app, eraser, folder):
         ticket = file.hand_over("1h")
     with app.use(ticket) as reader:
         erasure = eraser.mark(file)
-        for call in (app.use, app.take_over):
-            refuses(BEING_CLEANED, call, ticket)
+        refuses(BEING_CLEANED, app.use, ticket)
         refuses(BEING_CLEANED, reader.hand_over, "1h")
     eraser.finishes(erasure)
-    refuses("^GONE .*was erased", app.take_over, ticket)
+    refuses("^GONE .*was erased", app.use, ticket)
 
 
 def test_refused_keep_stays_refused_after_a_cancellation(app, eraser, folder):
@@ -113,9 +112,10 @@ def test_refused_keep_stays_refused_after_a_cancellation(app, eraser, folder):
         ticket = file.hand_over("1h")
         eraser.mark(file)
         refuses(CONFLICT, file.keep)
-        refuses(BEING_CLEANED, app.take_over, ticket)
+        refuses(BEING_CLEANED, app.use, ticket)
         eraser.cancel(file)
-    app.take_over(ticket).leave()
+    with app.use(ticket) as received:
+        received.end_ticket()
     goes(file)
 
 

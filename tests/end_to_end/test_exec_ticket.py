@@ -80,8 +80,8 @@ class Upload:
         return err
 
     def end_ticket(self):
-        with self.truck.take_over(self.ticket, grace=0):
-            pass
+        with self.truck.use(self.ticket, grace=0) as received:
+            received.end_ticket()
 
     def leases(self):
         return list(self.truck.list_leases(resource=str(self.path)))

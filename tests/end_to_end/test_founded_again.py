@@ -127,8 +127,8 @@ def test_i14_older_image_of_the_new_cluster_deletes_nothing(node, tmp_path):
     node.file.write_text(json.dumps(node.progress() | {"written_ms": 1}))  # even if the clock was set back
 
     with node.running(), connect(node) as truck:
-        with truck.take_over(ticket):
-            pass
+        with truck.use(ticket) as received:
+            received.end_ticket()
         node.holds_back(str(file.path), "is ahead of this cluster")
 
 

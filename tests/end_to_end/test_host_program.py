@@ -311,7 +311,8 @@ async def test_a_thousand_tickets_are_made_and_taken_at_once(truck):
     async def job():
         async with temp_file() as file:
             ticket = await file.hand_over(600)
-        async with garbagetruck.take_over(ticket) as taken:
+        async with garbagetruck.use(ticket) as taken:
+            await taken.end_ticket()
             return taken.path.exists()
 
     assert await asyncio.gather(*(job() for _ in range(1_000))) == [True] * 1_000

@@ -74,11 +74,12 @@ class Services:
             self._receive(*self._tickets.get())
 
     def _receive(self, ticket, content, keeps):
-        with self._truck.take_over(ticket, grace=0) as thing:
+        with self._truck.use(ticket, grace=0) as thing:
             assert content_of(thing.path) == content
             if keeps:
                 thing.keep()
                 self.kept[thing.path.name] = content
+            thing.end_ticket()
 
 
 def content_of(path):

@@ -93,6 +93,7 @@ def test_row_and_handler_are_enough_for_temp_file(site, language, request, tmp_p
         with app.temp_file("box://media/tmp/") as made:
             (file := folder / made.get("bucket") / made.get("key")).touch()
             ticket = made.hand_over("1h")
-        with app.take_over(ticket) as received:
+        with app.use(ticket) as received:
             assert (str(received), file.exists()) == (f"box://media/tmp/{file.name}", True)
+            received.end_ticket()
         goes(file)

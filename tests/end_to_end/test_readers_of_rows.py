@@ -165,8 +165,9 @@ def test_i19_reader_and_its_ticket_outlast_the_row(site, block):
         site.assert_outlasts_its_row(path)
         ticket = reader.call("hand_over", "1h")
         assert reader.end() == "ended"
-    with block("take_over", ticket) as receiver:
+    with block("use", ticket) as receiver:
         assert path.exists()
+        assert receiver.call("end_ticket") is None
         assert receiver.end() == "ended"
     until(lambda: not path.exists())
     for named in (path, ticket):
@@ -183,8 +184,9 @@ def test_i19_keep_as_copies_out_of_a_place_and_an_old_ticket_still_works(site, b
         ticket = writer.call("hand_over", "1h")
         assert writer.end() == "ended"
     for _ in range(2):
-        with block("take_over", ticket) as receiver:
+        with block("use", ticket) as receiver:
             assert receiver.entry == {"path": str(path), "leased": True}
+            assert receiver.call("end_ticket") is None
             assert receiver.end() == "ended"
         until(lambda: not site.is_tracked(path))
     assert path.exists()

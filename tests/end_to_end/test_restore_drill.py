@@ -54,16 +54,16 @@ class Work:
     def lose(self):
         for each in self.films:
             each.finish()
-        finished(self.services[at % 4].take_over(each, "keep") for at, each in enumerate(self.uploads))
+        finished(self.services[at % 4].receive(each, "keep") for at, each in enumerate(self.uploads))
         finished(self.services[at % 4].open("temp_file", "write", "keep") for at in range(len(self.uploads)))
         for each in (*self.producers, self.queued, *self.reports):
             each.go_on()
         self.producers += [each.open("temp_file", "write", "hand_over", "wait") for each in self.running * 2]
-        finished([self.queued, *self.reports, *(self.ending[0].take_over(each, "keep") for each in self.producers)])
+        finished([self.queued, *self.reports, *(self.ending[0].receive(each, "keep") for each in self.producers)])
 
     def retry(self, site):
         """The queue delivers its messages again, and the reports' jobs fail this time. Half of the open blocks end."""
-        finished(self.running[at % 2].take_over(each) for at, each in enumerate(self.uploads))
+        finished(self.running[at % 2].receive(each) for at, each in enumerate(self.uploads))
         for each in self.reports:
             name = each.path.relative_to(site.uploads)
             token = f"--token-file {name.parent}.token"
@@ -74,7 +74,7 @@ class Work:
 
     def replace_lost_ticket(self):
         sender, receiver = self.running
-        assert receiver.take_over(self.queued).outcome() == "TICKET_LOST"
+        assert receiver.receive(self.queued).outcome() == "TICKET_LOST"
         finished([sender.open("use", "hand_over", path=str(self.queued.path))])
 
     def scratch(self):

@@ -18,10 +18,11 @@ pytestmark = pytest.mark.long
 UPLOADS = "s3://media/uploads/"
 KEEP_WHEN_TOLD = """
 import sys, garbagetruck
-with garbagetruck.take_over(sys.argv[1], ttl=3) as upload:
+with garbagetruck.use(sys.argv[1], ttl=3) as upload:
     print(upload, flush=True)
     input()
     upload.keep()
+    upload.end_ticket()
 """
 
 
@@ -102,11 +103,12 @@ def test_only_a_ticket_opens_another_grants_object(site, sender, receiver):
         pass
     with pytest.raises(PermissionDenied, match=r"you may use: s3://media/index/$"), receiver.temp_file(UPLOADS):
         pass
-    with receiver.take_over(ticket) as taken:
+    with receiver.use(ticket) as taken:
         assert (taken.bucket, taken.key) == ("media", upload.key)
+        taken.end_ticket()
 
     assert (site.settle(), site.objects()) == ([], {})
-    with pytest.raises(Gone), receiver.take_over(ticket):
+    with pytest.raises(Gone), receiver.use(ticket):
         pass
     with pytest.raises(Gone), sender.use(str(upload)):
         pass

@@ -283,8 +283,9 @@ def test_restored_upload_gets_a_new_ticket_and_finishes_its_job(site):
             pass
 
         ticket = site.reader.run("set -a; . production/app.env", f"python again.py {upload.path}").strip()
-        with truck.take_over(ticket) as job:
+        with truck.use(ticket) as job:
             assert job.path.read_text() == "picture"
+            job.end_ticket()
         assert [each.holder for each in truck.resources.get(str(upload.path)).leases] == ["undo"]
         site.reader.run("garbagetruck lease renew --holder undo --ttl 1s")  # the week ends
         until(lambda: not upload.path.exists())

@@ -161,8 +161,9 @@ def ticket_of_release(cluster, sources):
 
 async def ticket_is_open_and_ends(truck, ticket):
     assert len([each async for each in truck.list_leases(holder="garbagetruck/ticket")]) == 1
-    async with truck.take_over(ticket) as file:
+    async with truck.use(ticket) as file:
         assert file.path.read_text() == OLD
+        await file.end_ticket()
     await eventually(lambda: not file.path.exists())
 
 

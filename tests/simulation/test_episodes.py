@@ -77,7 +77,7 @@ def test_i12_i13_i16_episode_bites(kind, monkeypatch):
         (("retract",), r"asks for rows/.* blobs/.* unkeep=True"),
         (("erase",), r"enters albums/"),
         (("preview", "use"), r"enters previews/\d+ with \d"),
-        (("temp", "take_over", "workers"), r"enters tmp/\w+ with None"),
+        (("temp", "receive", "workers"), r"enters tmp/\w+ with None"),
         (("lists",), r"cleanup of s3:/store/store/lists/.*-1 ends: deleted"),
         (("hold", "preview"), r"\[PlaceHold\]"),
         (("forget",), r"\[ForgetResource\]"),

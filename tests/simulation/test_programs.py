@@ -126,7 +126,7 @@ def test_i17_a_thing_in_use_is_not_gone(oracle, violations, began_ns, is_wrong):
 
 @pytest.mark.parametrize(("deliveries", "is_wrong"), [(1, True), (2, False)])
 def test_i12_no_limit_refuses_a_ticket_once(oracle, violations, deliveries, is_wrong):
-    oracle.check_take_over_refusal(Ticket(PHOTO, expires_ns=5, answered_ns=0, deliveries=deliveries), "an alarm")
+    oracle.check_receiver_refusal(Ticket(PHOTO, expires_ns=5, answered_ns=0, deliveries=deliveries), "an alarm")
     assert len(violations) == is_wrong
 
 
@@ -172,7 +172,7 @@ def test_every_released_name_of_a_fault_is_taken():
         slow_link cut_client fleet denied no_store outage clock_rate wall_jump hand_over members storage no_depot imports
         custodian lists keeps restarts cut_node cut_off crash close revoke refuse cancel disk_alarm memory_alarm rate
         leases_quota sessions_quota other_store reload reconfigure second_name move restore workers scratch rerun reuse
-        preview upload duplicate photo view folder erase retract record adopt cache temp use take_over"""
+        preview upload duplicate photo view folder erase retract record adopt cache temp use receive"""
     for name in names.split():
         drawn = plan.choose_random_plan(World(1), [name])
         assert {*plan.ALIASES.get(name, [name])} <= {*drawn.faults, *drawn.jobs, *drawn.parts}

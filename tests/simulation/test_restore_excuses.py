@@ -128,6 +128,6 @@ def test_i4_block_that_works_through_a_restore_ends_its_ticket(result_of, monkey
             patch.setattr(temporary, "_work_on_temporary_object", restore_is_over)
             if has_bug:
                 patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
-            await temporary.take_over(running)
+            await temporary.receive(running)
 
     assert ["should be gone" in each for each in result_of(job).violations] == [True] * has_bug

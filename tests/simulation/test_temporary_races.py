@@ -1,4 +1,4 @@
-"""What can happen between the steps of `use` and `take_over`. One program runs one job against one node."""
+"""What can happen between the steps of `use`. One program runs one job against one node."""
 
 import asyncio
 from functools import partial
@@ -73,12 +73,14 @@ def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatc
         sender = running.create_operator_client()
         async with sender, sender.temp_file(BUCKET) as made:
             ticket = await made.hand_over("1s")
-        async with truck.take_over(ticket) as held:
+        async with truck.use(ticket) as held:
             await asyncio.sleep(3)
             for name in "abc":
                 await truck.release(await truck.acquire(f"cache/{name}", ttl=1))
             onward = await held.hand_over("1h")
-        async with truck.take_over(onward) as last:
+            await held.end_ticket()
+        async with truck.use(onward) as last:
+            await last.end_ticket()
             return last.key == made.key
 
     monkeypatch.setattr(operator, "CONFINED", ("p3",) if is_confined else ())

@@ -13,7 +13,7 @@ from typing import Any
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
 from garbagetruck.chaos.simulator.programs.stores import ROW
-from garbagetruck.chaos.simulator.programs.temporary import end_ticket, keep_found, take_over, temp, use
+from garbagetruck.chaos.simulator.programs.temporary import keep_found, receive, retry_later, temp, use
 from garbagetruck.client import GarbageTruckError, Lease, LeaseRequest, Refused
 
 TRIAL_S = 2.0
@@ -325,10 +325,10 @@ JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
         forget,
         temp,
         use,
-        take_over,
-        end_ticket,
+        receive,
+        retry_later,
         keep_found,
     )
 }
-DEFAULT_JOBS = [*JOBS, *("temp", "use") * 2, "temp", "take_over"]
+DEFAULT_JOBS = [*JOBS, *("temp", "use") * 2, "temp", "receive"]
 """The jobs to choose from if a run names none. Some jobs are listed several times to make them more likely."""

@@ -196,7 +196,8 @@ class Operator:
             ticket.may_have_ended = True
             errors_after_restore = (PreconditionFailed,) if self._application.oracle.lost_tokens else ()
             with suppress(Gone, ResourceBeingCleaned, *errors_after_restore):
-                async with truck.take_over(ticket.text, ttl=TTL_S):
+                async with truck.use(ticket.text, ttl=TTL_S) as received:
+                    await received.end_ticket()
                     ticket.has_ended = lambda: True
         notices = (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ()
         for name in sorted({each.namespace for each in notices if each.kind == Wait.RESTORED} - {""}):

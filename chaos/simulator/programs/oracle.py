@@ -162,7 +162,7 @@ class ApplicationOracle:
             self.fail(f"I15: {thing} was deleted, and then granted to {block.program}")
 
     def check_reported_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
-        """Check that `use` or `take_over` was right to refuse an object or a ticket as gone."""
+        """Check that `use` was right to refuse an object or a ticket as gone."""
         if self.was_marked_since(thing, asked_ns):
             return
         is_kept = any(each.answered_ns <= asked_ns for each in _find_intents_covering_object(thing, self.confirmations))
@@ -178,15 +178,14 @@ class ApplicationOracle:
         if ticket is None and thing in self.existing and not all(each.is_excused() for each in users):
             self.fail(f"I17: {thing} is in use, but was reported as gone: {why}")
 
-    def check_take_over_refusal(self, ticket: Ticket, why: str) -> None:
-        """Fail if an alarm or quota refused the first `take_over` of a valid ticket (I12).
+    def check_receiver_refusal(self, ticket: Ticket, why: str) -> None:
+        """Fail if an alarm or quota refused the first `use` of a valid ticket (I12).
 
         Only the first lease taken with a ticket is exempt from alarms and quotas, so later attempts may be refused.
         """
         if ticket.deliveries == 1 and self._is_ticket_valid(ticket):
             self.fail(
-                f"I12: {ticket.thing} may be deleted when its ticket expires,"
-                f" because the receiver's take_over was refused: {why}"
+                f"I12: {ticket.thing} may be deleted when its ticket expires, because its receiver was refused: {why}"
             )
 
     def list_open_long_lived_tickets(self) -> list[Ticket]:

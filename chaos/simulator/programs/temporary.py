@@ -1,4 +1,4 @@
-"""The simulated jobs that use `temp_file`, `temp_dir`, `use` and `take_over`.
+"""The simulated jobs that use `temp_file`, `temp_dir` and `use`.
 
 The jobs report their progress to the *oracle*, the part of the simulator that checks the invariants.
 
@@ -72,21 +72,18 @@ async def use(program: Program) -> None:
                 await _work_on_temporary_object(program, held, block)
 
 
-async def take_over(program: Program) -> None:
-    """Receive a ticket with `take_over`, which ends the ticket if the block completes."""
-    await _receive_ticket(program, is_explicit=False)
+async def receive(program: Program) -> None:
+    """Receive a ticket, and end it after the work."""
+    await _receive_ticket(program, may_put_off=False)
 
 
-async def end_ticket(program: Program) -> None:
-    """Receive a ticket with `use`, and end it explicitly after the work.
-
-    Sometimes leave the ticket for a later retry.
-    """
-    await _receive_ticket(program, is_explicit=True)
+async def retry_later(program: Program) -> None:
+    """Receive a ticket, but sometimes leave it for a later retry."""
+    await _receive_ticket(program, may_put_off=True)
 
 
-async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
-    """Work on the object of a random recent ticket. Open it with `use` if `is_explicit`, and else with `take_over`."""
+async def _receive_ticket(program: Program, *, may_put_off: bool) -> None:
+    """Work on the object of a random recent ticket."""
     queue = [each for each in program.oracle.tickets if each.text][-LATEST:]
     if not queue:
         return
@@ -94,22 +91,20 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
     asked_ns = program.now_ns
     held = None
     ticket.deliveries += 1
-    open_ticket = program.truck.use if is_explicit else program.truck.take_over
     try:
         with _report_object_gone_errors(program, ticket.thing, ticket):
-            async with open_ticket(ticket.text, ttl=TTL_S) as held:
+            async with program.truck.use(ticket.text, ttl=TTL_S) as held:
                 with _track_block(program, held, asked_ns) as block:
                     await _work_on_temporary_object(program, held, block)
-                    if is_explicit and program.chance.happens(RETRIES_LATER):
+                    if may_put_off and program.chance.happens(RETRIES_LATER):
                         return
                     ticket.may_have_ended = True
                     done_ns = program.now_ns
-                    if is_explicit:
-                        await held.end_ticket()
-                        await asyncio.sleep(program.chance.choice(STEP_S))
+                    await held.end_ticket()
+                    await asyncio.sleep(program.chance.choice(STEP_S))
     except (StorageLow, MemoryLow, QuotaExceeded) as error:
         if held is None:
-            program.oracle.check_take_over_refusal(ticket, error.message)
+            program.oracle.check_receiver_refusal(ticket, error.message)
         raise
     ticket.has_ended = lambda: program.stopped_ns < asked_ns and program.oracle.restored_ns < done_ns
 

@@ -35,8 +35,9 @@ def run_upload(truck: garbagetruck.SyncTruck) -> Path:
     with truck.temp_file(suffix=".jpg") as sent:
         sent.path.write_bytes(CONTENT)
         ticket = sent.hand_over("7d")
-    with truck.take_over(ticket) as received:
+    with truck.use(ticket) as received:
         received.path.read_bytes()
+        received.end_ticket()
         return received.path
 
 

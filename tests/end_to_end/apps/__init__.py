@@ -48,13 +48,13 @@ class Program(subprocess.Popen):
 
 
 class App:
-    """It has the four calls, which enter their block at once, and the other commands of app.py."""
+    """It has the three calls, which enter their block at once, and the other commands of app.py."""
 
     def __init__(self, process, *, is_python):
         self.process, self.is_python, self.warnings = process, is_python, []
 
     def __getattr__(self, name):
-        if name in {"temp_dir", "temp_file", "use", "take_over"}:
+        if name in {"temp_dir", "temp_file", "use"}:
             return lambda *arguments, **options: Thing(self, **self.enter(name, *arguments, **options))
         return partial(self._send, name)
 

@@ -45,7 +45,7 @@ async def do(step, block, thing, gate):
 async def run(truck, session, gate, block, call, steps, ticket=None, path=None):
     calls = {
         "temp_file": truck.temp_file,
-        "take_over": lambda: truck.take_over(ticket),
+        "receive": lambda: truck.use(ticket),
         "use": lambda: truck.use(path),
         "lease": lambda: lease_and_keep(session, block),
     }
@@ -56,6 +56,8 @@ async def run(truck, session, gate, block, call, steps, ticket=None, path=None):
             try:
                 for step in steps:
                     await do(step, block, thing, gate)
+                if call == "receive":
+                    await thing.end_ticket()
             finally:
                 note(block, "leaving", path=str(thing.path), ticket=ticket)
         note(block, "ended")

@@ -100,5 +100,5 @@ class Service:
     def upload(self):
         return self.open("temp_file", "write", "hand_over")
 
-    def take_over(self, upload, *steps):
-        return self.open("take_over", *steps, ticket=upload.ticket)
+    def receive(self, upload, *steps):
+        return self.open("receive", *steps, ticket=upload.ticket)

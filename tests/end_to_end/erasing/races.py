@@ -101,13 +101,13 @@ class Race:
         if ticket is None:
             return ERASURE_FIRST
         with pytest.raises(CallFailed, match="GONE"):
-            await self._program.call("begin", "take_over", ticket, {})
+            await self._program.call("begin", "use", ticket, {})
         return PROGRAM_FIRST
 
-    async def take_over(self):
+    async def use_ticket(self):
         async with self._temp_file() as block:
             ticket = await self._ask(block, "hand_over", "2h")
-        return await self._race_with_block("take_over", ticket, block.location)
+        return await self._race_with_block("use", ticket, block.location)
 
     # -- Keeps --------------------------------------------------------------------------------------------------------
 
@@ -319,5 +319,5 @@ async def _unless_refused(call):
         return None
 
 
-IN_ANY_STORE = (Race.long_timer, Race.use, Race.temp_file, Race.hand_over, Race.take_over, Race.keep)
+IN_ANY_STORE = (Race.long_timer, Race.use, Race.temp_file, Race.hand_over, Race.use_ticket, Race.keep)
 IN_A_ROOT = (Race.keep_as_over_it, Race.keep_as_from_it)

@@ -33,10 +33,11 @@ def ends(proxy):
 
 def test_i15_ticket_and_lease_end_in_order_after_the_outage(app, proxy, admin):
     ticket, path = sent(admin)
-    with app.take_over(ticket, grace=0):
+    with app.use(ticket, grace=0) as received:
         go_down(app, proxy)
         refuses(AT_ONCE, app.use, path)
-        refuses(AT_ONCE, app.take_over, ticket)
+        refuses(AT_ONCE, app.use, ticket)
+        received.end_ticket()
     assert set(proxy.asked) <= {"Check", "ListMembers", "RenewSession", "AttachSession"}
     assert len(holders(admin, path)) == 2
     proxy.fault = ""
@@ -48,8 +49,9 @@ def test_i15_ticket_and_lease_end_in_order_after_the_outage(app, proxy, admin):
 @long
 def test_end_of_the_program_tries_once_more(app, proxy, admin):
     ticket, path = sent(admin)
-    with app.take_over(ticket, ttl=600):
+    with app.use(ticket, ttl=600) as received:
         go_down(app, proxy)
+        received.end_ticket()
     proxy.asked.clear()
     until(lambda: "ListMembers" in proxy.asked)  # so the next probe comes after the program's last statement
     app.process.stdin.close()
@@ -61,9 +63,10 @@ def test_end_of_the_program_tries_once_more(app, proxy, admin):
 @long
 def test_program_ends_although_the_outage_lasts(app, proxy, admin):
     ticket, path = sent(admin)
-    with app.take_over(ticket):
+    with app.use(ticket) as received:
         go_down(app, proxy)
         proxy.fault = "silence"
+        received.end_ticket()
     app.process.stdin.close()
     assert app.process.wait(20) == 0
     assert "garbagetruck/ticket" in holders(admin, path)
@@ -73,7 +76,7 @@ def test_program_ends_although_the_outage_lasts(app, proxy, admin):
 @long
 def test_keep_as_and_its_copy_wait_for_the_cluster(app, proxy, admin, folder):
     ticket, path = sent(admin)
-    with app.take_over(ticket, grace=0) as file:
+    with app.use(ticket, grace=0) as file:
         go_down(app, proxy)
         refuses("NO_LEADER", file.hand_over, "1h")
         app.process.tell(["call", [0, "keep_as", folder / "result"], {}, {}, "/"])

@@ -49,19 +49,19 @@ tell(fork())
 {after}
 """
 BLOCK = "with garbagetruck.temp_file(ttl=600) as file:\n    tell(str(file))\n    "
-RECEIVES = "with garbagetruck.take_over(ticket, ttl=600) as file:\n    tell(str(file))\n    "
+RECEIVES = "with garbagetruck.use(ticket, ttl=600) as file:\n    tell(str(file))\n    "
 CASES = {
     "keep": (BLOCK + "error = fails(file.keep, timeout=0.3)", "kept"),
     "cancelled keep": ("asyncio.run(cancel(lambda file: file.keep()))", "kept"),
     "release": (BLOCK + "pass", "free"),
-    "ticket": (RECEIVES + "pass", "free"),
+    "ticket": (RECEIVES + "file.end_ticket()", "free"),
     "hand_over": (BLOCK + "error = fails(file.hand_over, '1h', timeout=0.3)", "free"),
     "cancelled hand_over": ("asyncio.run(cancel(lambda file: file.hand_over('1h')))", "free"),
     "keep_as": (BLOCK + "error = fails(file.keep_as, f'{file}.result', timeout=0.3)", "free"),
     "acquire": (BLOCK + "error = fails(garbagetruck.use(file, ttl=600).__enter__)", "free"),
 }
 """What a program does while the cluster is down, and what must become of its file afterwards."""
-POSTPONED = RECEIVES + "go_down()"
+POSTPONED = RECEIVES + "go_down(); file.end_ticket()"
 
 
 @pytest.fixture

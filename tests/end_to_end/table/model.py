@@ -55,8 +55,7 @@ class Block:
         self.is_own = self.entry.startswith("new") or self.has_fallback
         self.is_folder = self.entry.endswith("dir")
         self.is_kept, self.is_tracked = self.entry.endswith("kept"), self.entry != "use_untracked"
-        self.takes_over = self.entry.startswith("take_over")
-        self.by_ticket = self.has_ticket = self.takes_over or self.entry == "use_ticket"
+        self.by_ticket = self.has_ticket = self.entry.startswith("use_ticket")
         self.has_maker = self.entry in {"use_path", "use_part"}
         self.has_lease = self.is_tracked and not self.is_kept
 
@@ -124,7 +123,7 @@ class Block:
         """Without an answer it returns, and the ticket is ended later."""
         refuse("invalid", not self.by_ticket)
         refuse("lost", self.is_lost)
-        self.has_ticket = self.takes_over = False
+        self.has_ticket = False
 
     def remove(self):
         self.is_there = False
@@ -132,8 +131,6 @@ class Block:
     def leave(self, error):
         refuse(error, error)
         refuse("lost", self.is_lost and not self.is_renamed)
-        if self.takes_over and not self.failed:
-            self.has_ticket = False
 
     def strike(self, fault, *, is_entered):
         self.faults.add(fault)

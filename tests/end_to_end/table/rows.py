@@ -18,9 +18,8 @@ ENTRIES = {
     "use_kept": "use of a kept file",
     "use_untracked": "use of a file that the cluster never knew",
     "use_ticket": "use of a file's ticket",
-    "take_over": "take_over of a file's ticket",
-    "take_over_dir": "take_over of a folder's ticket",
-    "take_over_kept": "take_over of the ticket of a file that was kept afterwards",
+    "use_ticket_dir": "use of a folder's ticket",
+    "use_ticket_kept": "use of the ticket of a file that was kept afterwards",
 }
 METHODS = ("keep", "keep_as", "hand_over", "end_ticket")
 MISTAKES = ("keep_as_bucket", "keep_as_leased", "remove")

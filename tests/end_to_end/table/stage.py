@@ -93,8 +93,7 @@ class Stage:
                 )
                 argument, owner = _content_of(made.path), str(made)
                 argument.write_text("content")
-                if row.enter.startswith(("take_over", "use_ticket")):
-                    function = "use" if row.enter == "use_ticket" else "take_over"
+                if row.enter.startswith("use_ticket"):
                     argument, grant = made.hand_over("1h"), "consumer"
                 if row.enter.endswith("kept"):
                     made.keep()
@@ -129,8 +128,8 @@ class Stage:
         elif fault == "others_leave":
             self._others.close()
             for ticket in (row["argument"] for row in given if row["grant"] == "consumer"):
-                with self._truck.take_over(ticket, ttl=600):
-                    pass
+                with self._truck.use(ticket, ttl=600) as received:
+                    received.end_ticket()
             until(self._is_idle)
         elif fault == "alarm":
             self._running.close()

@@ -29,7 +29,7 @@ STEPS = {
         "block",
         "acknowledgement",
     ),
-    "index": ("take_over", "second take_over", "row", "keep", "inner block", "block", "acknowledgement"),
+    "index": ("use", "second use", "row", "keep", "inner block", "block", "acknowledgement"),
 }
 PATIENCE_S = 120
 

@@ -18,14 +18,15 @@ def record(picture, original, thumbnail):
 
 async def index(message, original):
     try:
-        async with garbagetruck.take_over(message["thumbnail"]) as thumbnail:
-            step("second take_over")
+        async with garbagetruck.use(message["thumbnail"]) as thumbnail:
+            step("second use")
             content = get_object(original.bucket, original.key)
             recorded = record(message["picture"], content, thumbnail.key)  # first, since a keep without a row stays
             step("row")
             if recorded == thumbnail.key:
                 await thumbnail.keep()
                 step("keep")
+            await thumbnail.end_ticket()
     except garbagetruck.Gone:
         step("gone")
     step("inner block")
@@ -34,9 +35,10 @@ async def index(message, original):
 async def main():
     for message in messages("processed"):
         try:
-            async with garbagetruck.take_over(message["original"]) as original:
-                step("take_over")
+            async with garbagetruck.use(message["original"]) as original:
+                step("use")
                 await index(message, original)
+                await original.end_ticket()
             step("block")
         except garbagetruck.Gone:
             step("gone")

@@ -17,10 +17,10 @@ from functools import cache
 from pathlib import Path
 from uuid import uuid4
 
-from garbagetruck import Cleanup, connect, connect_sync, take_over, temp_dir, temp_file, use
+from garbagetruck import Cleanup, connect, connect_sync, temp_dir, temp_file, use
 
 TTL_S = 3
-KINDS = ("temp_dir", "temp_file", "use", "take_over", "lease", "own_client")
+KINDS = ("temp_dir", "temp_file", "use", "ticket", "lease", "own_client")
 """`lease` is in a session that lasts as long as the process. `own_client` also connects and opens a session."""
 CLIENT_THREAD = "garbagetruck-client"
 CHUNK = b"." * 1_024
@@ -104,10 +104,13 @@ def enter(entry, stack):
             path, block = _lease_in(session, kind)
             stack.enter_context(block)
             path.touch()
-        elif kind in ("use", "take_over"):
+        elif kind in ("use", "ticket"):
             with temp_file(prefix=kind, ttl=TTL_S) as made:
-                call, named = (use, made.path) if kind == "use" else (take_over, made.hand_over(entry.ticket_ttl))
-                path = stack.enter_context(call(named, ttl=TTL_S)).path
+                named = made.path if kind == "use" else made.hand_over(entry.ticket_ttl)
+                used = stack.enter_context(use(named, ttl=TTL_S))
+            path = used.path
+            if kind == "ticket":
+                used.end_ticket()
         else:
             path = stack.enter_context((temp_dir if kind == "temp_dir" else temp_file)(prefix=kind, ttl=TTL_S)).path
         entry.watch(stack, path)
@@ -124,10 +127,13 @@ async def enter_async(entry, stack):
             path, block = _lease_in(session, kind)
             await into(block)
             path.touch()
-        elif kind in ("use", "take_over"):
+        elif kind in ("use", "ticket"):
             async with temp_file(prefix=kind, ttl=TTL_S) as made:
-                call, named = (use, made.path) if kind == "use" else (take_over, await made.hand_over(entry.ticket_ttl))
-                path = (await into(call(named, ttl=TTL_S))).path
+                named = made.path if kind == "use" else await made.hand_over(entry.ticket_ttl)
+                used = await into(use(named, ttl=TTL_S))
+            path = used.path
+            if kind == "ticket":
+                await used.end_ticket()
         else:
             path = (await into((temp_dir if kind == "temp_dir" else temp_file)(prefix=kind, ttl=TTL_S))).path
         entry.watch(stack, path)

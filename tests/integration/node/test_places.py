@@ -74,8 +74,9 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
         for consume in (lambda x: x.keep_as(place.files / "copied"), lambda x: asyncio.to_thread(x.path.unlink)):
             async with truck.temp_file() as made:
                 ticket = await made.hand_over("1h")
-            async with truck.take_over(ticket) as taken:
+            async with truck.use(ticket) as taken:
                 await consume(taken)
+                await taken.end_ticket()
         await eventually(lambda: (each := node.core.machine.cleanup_counts("default")).already_gone + each.deleted == 7)
         tally = node.core.machine.cleanup_counts("default")
         assert (tally.moved_away, tally.sample_size) == (6, 1), "only the source of the copy was left to delete"

@@ -61,10 +61,11 @@ async def test_i12_disk_alarm_admits_the_receivers_of_tickets(site):
             async with site.connect("app") as consumer:
                 with pytest.raises(StorageLow):
                     await consumer.temp_file(site.place.files).__aenter__()
-                async with consumer.take_over(ticket) as received:
+                async with consumer.use(ticket) as received:
                     assert received.path == path
                     with pytest.raises(StorageLow):
                         await consumer.use(ticket).__aenter__()
+                    await received.end_ticket()
         await eventually(lambda: not any(path.exists() for path, _ in uploads))
 
 

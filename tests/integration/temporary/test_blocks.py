@@ -1,4 +1,4 @@
-"""`temp_dir`, `temp_file`, `use` and `take_over` of Python, against a real node that enforces grants.
+"""`temp_dir`, `temp_file` and `use` of Python, against a real node that enforces grants.
 
 What both clients have to do is in tests/end_to_end: test_table.py and test_both_*.py.
 """
@@ -15,7 +15,7 @@ import textwrap
 import pytest
 
 import garbagetruck
-from garbagetruck import Cleanup, Gone, InvalidArgument, PermissionDenied, take_over, temp_dir, temp_file, use
+from garbagetruck import Cleanup, Gone, InvalidArgument, PermissionDenied, temp_dir, temp_file, use
 from garbagetruck.base.in_use import is_locked
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client import Limits
@@ -158,7 +158,7 @@ def test_use_needs_only_the_right_to_lease(node, admin):
 def test_i12_ticket_of_a_refused_receiver_leaves_a_hold(node, admin):
     ticket, path = sent(ttl="2s")
     with node.client("unknown") as receiver:
-        refused(receiver.take_over(ticket), garbagetruck.Unauthenticated)
+        refused(receiver.use(ticket), garbagetruck.Unauthenticated)
     until(lambda: admin.resources.get(str(path)).holds)
     assert path.exists()
 
@@ -174,13 +174,13 @@ def test_habits_of_tempfile_get_advice():
 
 def test_ticket_is_not_for_a_later_generation(node, admin):
     ticket, path = sent()
-    with take_over(f"{ticket}\n".encode()):  # as a queue delivers it
-        pass
+    with use(f"{ticket}\n".encode()) as received:  # as a queue delivers it
+        received.end_ticket()
     until(lambda: admin.resources.get(str(path)).state == "cleaned")
     admin.acquire(str(path), ttl=600, cleanup=Cleanup("file", path=path))
     path.touch()
     with node.client("receiver") as receiver:
-        refused(receiver.take_over(ticket), Gone)
+        refused(receiver.use(ticket), Gone)
         asked = garbagetruck.LeaseRequest(resource=str(path), holder="receiver", ttl=1, ticket=ticket)
         assert isinstance(receiver.acquire_many([asked])[0], Gone)
 
@@ -188,7 +188,7 @@ def test_ticket_is_not_for_a_later_generation(node, admin):
 def test_ticket_of_another_namespace_is_refused(node, admin):
     ticket, path = sent()
     with node.client(namespace="other") as other:
-        refused(other.take_over(ticket), InvalidArgument, "namespace")
+        refused(other.use(ticket), InvalidArgument, "namespace")
     assert holders(admin, path) == [TICKETS]
 
 
@@ -292,9 +292,10 @@ def test_i17_ticket_outlasts_a_lease_around_its_kept_file(node, admin):
         file.keep()
         ticket = file.hand_over("1h")
     admin.acquire("around", ttl=600, cleanup=Cleanup("file", path="around"))
-    with node.client("receiver") as receiver, receiver.take_over(ticket) as got:
+    with node.client("receiver") as receiver, receiver.use(ticket) as got:
         assert got.path == file.path
         got.keep()
+        got.end_ticket()
 
 
 def test_i17_ticket_of_a_forgotten_thing_opens_while_it_exists(admin):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
-from garbagetruck import take_over, temp_dir, temp_file, use
+from garbagetruck import temp_dir, temp_file, use
 from garbagetruck.client import Limits
 from garbagetruck.client.temporary import open_files, results
 from garbagetruck.client.temporary.leasing import Leasing
@@ -50,8 +50,9 @@ def test_i12_queue_that_fills_a_quota_drains(node, admin, folder):
 def test_receiver_gets_what_its_sender_has_not_flushed(folder, caplog, mode, content):
     with temp_file() as file, file.path.open(mode) as writing:
         writing.write(content)
-        with take_over(file.hand_over("1m")) as received:
+        with use(file.hand_over("1m")) as received:
             assert received.path.read_text() == "text"
+            received.end_ticket()
     assert "close it before hand_over" in caplog.text
 
 
@@ -88,7 +89,7 @@ async def test_i1_ticket_outlasts_a_coroutine_beside_it(admin, folder):
 
 @pytest.mark.parametrize("wrong", ["", "s3://media/a"], ids=["failed", "invalid"])
 def test_i1_success_of_another_call_hides_no_failure(folder, wrong):
-    with take_over(sent()[0]) as file, ThreadPoolExecutor(1) as pool:
+    with use(sent()[0]) as file, ThreadPoolExecutor(1) as pool:
         failed = pool.submit(file.keep_as, wrong or folder)
         pool.submit(file.keep_as, folder / "other").result()
         with pytest.raises(RuntimeError, match="the ticket stays open"):

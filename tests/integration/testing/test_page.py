@@ -60,8 +60,9 @@ def test_only_an_accepted_upload_stays(cluster):
 def test_ticket_names_the_object_that_was_written(cluster):
     s3, messages = Mock(), queue.Queue()
     uploads_page(s3=s3)["accept_object"]("1", b"picture", messages)
-    with garbagetruck.take_over(messages.get()[1]) as upload:
+    with garbagetruck.use(messages.get()[1]) as upload:
         s3.put_object.assert_called_once_with(Bucket=upload.bucket, Key=upload.key, Body=b"picture")
+        upload.end_ticket()
     cluster.advance("1m")
     assert [each.parameters["key"] for each in cluster.cleanups] == [upload.key]
 

@@ -1,4 +1,4 @@
-"""`temp_dir`, `temp_file`, `use` and `take_over` on the test cluster, without any set-up."""
+"""`temp_dir`, `temp_file` and `use` on the test cluster, without any set-up."""
 
 import asyncio
 import os
@@ -41,9 +41,10 @@ def test_async_blocks(cluster):
     async def run():
         async with garbagetruck.temp_file() as made:
             ticket = await made.hand_over("1h")
-        async with garbagetruck.connect() as truck, truck.take_over(ticket) as taken:
+        async with garbagetruck.connect() as truck, truck.use(ticket) as taken:
             await cluster.advance_async("1d")
             assert taken.path.exists()
+            await taken.end_ticket()
 
     asyncio.run(run())
     cluster.advance("1m")
@@ -58,7 +59,7 @@ def test_ticket_expires(cluster, place):
     assert cluster.cleaned == []
     cluster.advance("2d")
     assert cluster.cleaned == [str(made)]
-    for block in (garbagetruck.take_over(ticket), garbagetruck.use(made)):
+    for block in (garbagetruck.use(ticket), garbagetruck.use(made)):
         with pytest.raises(Gone), block:
             pass
 
@@ -188,18 +189,20 @@ def test_crash_ends_a_block(cluster, calls):
 def test_crash_spares_the_ticket(cluster):
     with garbagetruck.temp_file() as made:
         ticket = made.hand_over("1d")
-    with garbagetruck.take_over(ticket):
+    with garbagetruck.use(ticket):
         cluster.crash()
     cluster.advance("1h")
-    with garbagetruck.take_over(ticket) as taken:
+    with garbagetruck.use(ticket) as taken:
         assert taken.path.exists()
+        taken.end_ticket()
 
 
 def test_ticket_ends_after_an_outage(cluster, calls):
     with calls.temp_file() as sent:
         ticket = sent.hand_over("7d")
-    with ExitStack() as outage, calls.take_over(ticket):
+    with ExitStack() as outage, calls.use(ticket) as received:
         outage.enter_context(cluster.unavailable())
+        received.end_ticket()
     cluster.advance("1m")
     assert names_in(cluster.root) == []
 

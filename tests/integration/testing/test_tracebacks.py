@@ -49,7 +49,7 @@ BLOCKS = {
     "session": lambda truck, _: truck.session(ttl="9999d"),
     "temp_dir": lambda truck, _: truck.temp_dir("/no/root"),
     "prefix": lambda truck, _: truck.temp_file(prefix="a/b"),
-    "take_over": lambda truck, _: truck.take_over("no ticket"),
+    "use": lambda truck, _: truck.use("gtt_no ticket"),
 }
 
 

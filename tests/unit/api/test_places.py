@@ -314,11 +314,14 @@ async def test_i19_reader_and_its_ticket_outlast_a_reader_of_another_grant(api, 
             assert isinstance(drop(api), Refused)
             ticket = await photo.hand_over("1h")
     assert isinstance(drop(api), Refused)
-    async with (api.guest if second == "partner" else api.narrow).take_over(ticket) as photo:
+    async with (api.guest if second == "partner" else api.narrow).use(ticket) as photo:
         assert photo.lease
         again = await photo.hand_over("1h")
+        await photo.end_ticket()
     assert isinstance(drop(api), Refused)
-    assert await outcome(getattr(api, second).take_over(again)) == "leased"
+    async with getattr(api, second).use(again) as photo:
+        assert photo.lease
+        await photo.end_ticket()
     assert isinstance(drop(api), DroppedOrphaned)
     assert not logged_by_product(caplog)
 
@@ -365,7 +368,7 @@ async def test_ticket_of_a_reader_beside_an_upload_outlasts_the_row(api):
     async with api.partner.use(f"s3://media/{key}") as photo:
         ticket = await photo.hand_over("1h")
     api.rows.holding = Holding()
-    assert await outcome(api.guest.take_over(ticket)) == "leased"
+    assert await outcome(api.guest.use(ticket)) == "leased"
 
 
 @pytest.mark.parametrize("name", ["guest", "narrow"])
@@ -574,8 +577,9 @@ async def test_i19_ticket_outlasts_the_row(api, sender, receiver):
     async with getattr(api, sender).use(URL) as photo:
         ticket = await photo.hand_over("1h")
     assert isinstance(drop(api), Refused)
-    async with getattr(api, receiver).take_over(ticket) as photo:
+    async with getattr(api, receiver).use(ticket) as photo:
         assert photo.lease
+        await photo.end_ticket()
     assert owner(api) is None
 
 
@@ -594,7 +598,8 @@ async def test_old_ticket_protects_a_file_whose_resource_was_forgotten(api, key,
     lease = await api.admin.acquire("upload", ttl=60, cleanup=garbagetruck.Cleanup("media", bucket="media", key=key))
     async with api.admin.use(f"s3://media/{key}") as photo:
         ticket = await photo.hand_over("1h")
-        await outcome(api.admin.take_over(ticket))
+        async with api.admin.use(ticket) as received:
+            await received.end_ticket()
     await api.admin.release(lease)
     forget(api, "upload")
     if is_dropped:

@@ -193,8 +193,9 @@ async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
     async with api.admin.temp_file("s3://media/theirs/", ttl=0.5) as upload:
         ticket = await upload.hand_over("7d")
     backup = backup_of(api)
-    async with api.tenant.take_over(ticket, ttl=0.5) as got:
+    async with api.tenant.use(ticket, ttl=0.5) as got:
         await got.keep()
+        await got.end_ticket()
     restore(api, backup)
     assert not is_kept(api, upload)
     await eventually(lambda: api.tally.finished.count(("garbagetruck.v1.TemporaryService/Keep", "OK")) > 1)
@@ -301,17 +302,17 @@ async def test_i17_lost_ticket_is_gone_only_if_its_thing_is_gone_or_kept(api, is
         backup = backup_of(api) if is_tracked else backup
         ticket = await upload.hand_over("7d")
     restore(api, backup)
-    assert (await outcome(api.tenant.take_over(ticket))).startswith("GONE")
+    assert (await outcome(api.tenant.use(ticket))).startswith("GONE")
     api.bucket.objects.add(upload.key)
     with pytest.raises(garbagetruck.PreconditionFailed, match="hand it over again") as raised:
-        await api.tenant.take_over(ticket).__aenter__()
+        await api.tenant.use(ticket).__aenter__()
     assert (raised.value.reason, raised.value.metadata["location"]) == ("TICKET_LOST", str(upload))
     await api.admin.cleanups.resume(all_namespaces=True)
     api.gateway.apply(at_ms=api.gateway.clock_ms + (0 if is_tracked else 600_001))
     async with api.admin.use(str(upload)) as again:
         assert await outcome(api.tenant.use(await again.hand_over("7d"))) == ("leased" if is_tracked else "entered")
         await again.keep()
-    assert (await outcome(api.tenant.take_over(ticket))).startswith("GONE")
+    assert (await outcome(api.tenant.use(ticket))).startswith("GONE")
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
@@ -364,7 +365,7 @@ async def test_i12_consumer_whose_ticket_is_lost_gets_a_hold(api, is_tracked, ha
         backup = backup_of(api) if is_tracked else backup
         ticket = await upload.hand_over("7d")
         with nullcontext() if has_kept else pytest.raises(garbagetruck.LeaseLost):
-            async with api.tenant.take_over(ticket, ttl=0.5) as got:
+            async with api.tenant.use(ticket, ttl=0.5) as got:
                 if has_kept:
                     await got.keep()
                 restore(api, backup)

@@ -62,9 +62,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
 
 def test_ticket_is_not_said_to_be_renewed() -> None:
     ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), kind="ticket")
-    assert format_explanation_lines(OF_R, story((ticket,)))[-1].endswith(
-        "  ends in 26s, or when a take_over block completes"
-    )
+    assert format_explanation_lines(OF_R, story((ticket,)))[-1].endswith("  ends in 26s, or when its receiver ends it")
 
 
 def test_cleaned_resource_shows_no_grace() -> None:

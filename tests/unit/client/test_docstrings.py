@@ -21,7 +21,6 @@ MAIN_ENTRY_POINTS = [
     garbagetruck.temp_dir,
     garbagetruck.temp_file,
     garbagetruck.use,
-    garbagetruck.take_over,
     garbagetruck.erase,
     Truck.erase,
     SyncTruck.erase,
@@ -101,7 +100,7 @@ def test_main_entry_point_documents_every_parameter(function):
     assert undocumented_parameters(inspect.getdoc(function), inspect.signature(function).parameters) == []
 
 
-@pytest.mark.parametrize("name", ["temp_dir", "temp_file", "use", "take_over"])
+@pytest.mark.parametrize("name", ["temp_dir", "temp_file", "use"])
 def test_declaration_of_a_module_function_equals_the_real_method(name):
     declared = declarations_in(syntax_of(shared))[name]
     real = definitions_in(syntax_of(functions, "TemporaryCalls"))[name]

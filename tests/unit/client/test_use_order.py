@@ -21,5 +21,5 @@ async def test_i15_a_file_that_is_made_after_the_answer_is_not_granted(tmp_path)
     connection = SimpleNamespace(run=lambda work: work, is_open=True, outage=Outage())
     leasing = SimpleNamespace(find_owner=find_owner, blocks=set(), caller=SimpleNamespace(connection=connection))
     with pytest.raises(Gone):
-        async with Existing(lambda _: leasing, Terms(None, 10, {}), file, takes_over=False):
+        async with Existing(lambda _: leasing, Terms(None, 10, {}), file):
             pass
