@@ -133,7 +133,7 @@ def show_own_grant(invocation: Invocation) -> None:
         print_data(grant.name if grant else "")
         return
     lines = {
-        "access": identity.mode + ("" if identity.mode == "enforce" else ": everybody may do everything"),
+        "access": identity.mode + ("" if identity.mode == "enforce" else ": whoever is served may do everything"),
         "grant": grant.name if grant else "none",
     }
     if grant is not None:

@@ -50,6 +50,7 @@ from garbagetruck.cluster.access.grants import (
     read_grants_file,
 )
 from garbagetruck.cluster.access.history import History
+from garbagetruck.cluster.access.local_users import OWN_USER_ONLY
 from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.machine.holders import AUTHORITY_MISSING
 from garbagetruck.cluster.machine.records import StoreRecord
@@ -79,6 +80,8 @@ class Credentials(NamedTuple):
     """The client's certificate in PEM, followed by the certificates of its intermediate CAs."""
     exposed: bool = False
     """True if the call came over the network without TLS, so that its token may have been intercepted."""
+    is_stranger: bool = False
+    """True if the node serves only its own user and root, and the call came from somebody else."""
 
 
 class Caller(NamedTuple):
@@ -131,6 +134,7 @@ class Access:
         self,
         *,
         mode: Mode = Mode.OFF,
+        own_user_only: bool = False,
         grants: Path | None = None,
         tls: ApiTls | None = None,
         other_certificates: Mapping[str, Path] | None = None,
@@ -140,11 +144,12 @@ class Access:
     ) -> None:
         """Set up the state without reading any file. Call `load` next.
 
-        `other_certificates` maps names to certificate files that are only monitored for expiry. `last_authority` is the
-        file in which the node saves a copy of the current client CAs. `history` is the file in which it records earlier
-        grants and CAs.
+        With `own_user_only`, the API and the HTTP port serve only the node's user and root. `other_certificates` maps
+        names to certificate files that are only monitored for expiry. `last_authority` is the file in which the node
+        saves a copy of the current client CAs. `history` is the file in which it records earlier grants and CAs.
         """
         self.mode = Mode(mode)
+        self.own_user_only = own_user_only
         self.tls = tls
         self.wall_ms = wall_ms
         self.identifies_callers = self.mode is not Mode.OFF or tls is not None
@@ -395,6 +400,8 @@ class Access:
         """
         if known := self._callers_by_permanent_token.get(credentials):
             return known
+        if credentials.is_stranger:
+            return Caller(NOBODY, OWN_USER_ONLY)
         certificate = self._parse_client_certificate(credentials)
         caller = self._look_up_caller(credentials, certificate, is_use=is_use)
         if certificate.authority_missing and (
@@ -494,12 +501,12 @@ class Access:
         self._buckets[grant.name] = (left - 1 if left >= 1 else left, now_ms)
         return left >= 1
 
-    def count_refusal(self, grant: str, method: str, message: str) -> None:
+    def count_refusal(self, grant: str, method: str, message: str, *, is_enforced: bool) -> None:
         now_ms = self.wall_ms()
         count, last_ms = self._refusals.pop((grant, method), (0, 0))
         self._refusals[grant, method] = (count + 1, now_ms)
         if now_ms // LOG_INTERVAL_MS != last_ms // LOG_INTERVAL_MS:
-            event = "call_refused" if self.mode is Mode.ENFORCE else "call_would_be_refused"
+            event = "call_refused" if is_enforced else "call_would_be_refused"
             _log.warning(event, grant=grant, method=method, reason=message, count=count + 1)
 
     def status(self) -> AccessFacts | None:

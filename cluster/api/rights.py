@@ -81,8 +81,8 @@ class Right(NamedTuple):
 class Rights:
     """The access checks for one call.
 
-    A failed check raises `CallError` only if access control is enforced. The exception is the use of a reserved holder
-    name, which is always refused.
+    A failed check raises `CallError` only if access control is enforced, as it is in every mode for a user whom the
+    node does not serve. The exception is the use of a reserved holder name, which is always refused.
     """
 
     __slots__ = (
@@ -105,7 +105,7 @@ class Rights:
         self._credentials = credentials
         self._method = method
         self.right = right
-        self.enforced = access.mode is Mode.ENFORCE
+        self.enforced = access.mode is Mode.ENFORCE or credentials.is_stranger
         self.checked = self.enforced or access.mode is Mode.OBSERVE
         self.for_others = False
         """True if the request names a lease or session of another holder."""
@@ -168,6 +168,8 @@ class Rights:
         right = self.right
         if right.scope is Scope.PART:
             self._namespace = request.namespace or DEFAULT_NAMESPACE
+        if self._credentials.is_stranger:
+            self.refuse(self.caller.problem, served="own_user")
         if self.caller.problem and not (grant.name and self.is_renewal_or_keep(request)):
             self.refuse(self.caller.problem, "PERMISSION_DENIED" if right.renews else "UNAUTHENTICATED")
         if right.scope is Scope.ANYWHERE:
@@ -255,7 +257,7 @@ class Rights:
         message = message[: errors.TEXT_BYTES_MAX]
         if not self._counted:
             self._counted = True
-            self._access.count_refusal(self.grant.name, self._method, message)
+            self._access.count_refusal(self.grant.name, self._method, message, is_enforced=self.enforced)
         if self.enforced:
             raise errors.from_reason(reason, message, **details)
 
@@ -292,4 +294,4 @@ def _has_all_namespaces_field(request: Any) -> bool:
 
 
 UNCHECKED = Rights(Access(), Credentials(), "", Right((), Scope.ANYWHERE))
-"""The rights that all calls share on a node that has neither access control nor TLS."""
+"""The rights that all served calls share on a node that has neither access control nor TLS."""

@@ -4,13 +4,14 @@ Invariants:
 - Any exception in a method reaches the client as a documented error, with details.
 - Only the methods in the table, health checks and reflection are served. Every call except a health check is authorized
   by the method's `Right`.
+- If the node serves only its own user, the call of another user is refused as that of a caller without a grant.
 - While the cluster's feature level is too low, methods outside `SERVED_BELOW_LEVEL` are refused before that.
 - The health status follows the node's readiness. A drained server refuses all new calls except health checks.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import cache, partial
 from operator import methodcaller
@@ -28,8 +29,9 @@ from grpc_reflection.v1alpha import reflection
 
 from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.cluster.access.certificates import Certificates
-from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, Mode, token_proof
+from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
+from garbagetruck.cluster.access.local_users import LocalUsers, Owner
 from garbagetruck.cluster.api import (
     acceptance,
     access,
@@ -50,16 +52,16 @@ from garbagetruck.cluster.api import (
     worker,
 )
 from garbagetruck.cluster.api.call import Backend, Call
+from garbagetruck.cluster.api.callers import Context, Port, extract_call_credentials, has_tls
 from garbagetruck.cluster.api.erasing import service as erasing
 from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
-from garbagetruck.cluster.api.rights import Right, Rights, Scope
+from garbagetruck.cluster.api.rights import UNCHECKED, Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, NoLeader, OperatingError, Overloaded, Starting
 from garbagetruck.cluster.gateway import CallObserver
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 
-type Context = aio.ServicerContext[Any, Any]
 type Row = tuple[Callable[[Any, Any], Any], Right]
 
 PACKAGE = "garbagetruck.v1"
@@ -180,7 +182,6 @@ OPTIONS = {
     "grpc.http2.max_pings_without_data": 0,
     "grpc.http2.min_ping_interval_without_data_ms": 4_000,  # Clients may ping every 5 s, with some jitter.
 }
-LOOPBACK_PEERS = ("ipv4:127.", "ipv6:[::1]:", "ipv6:%5B::1%5D:")
 STREAMS_RESERVE_SHARE = 4
 """The node's limit on session streams, divided by this number, gives the number of extra streams held in reserve.
 
@@ -229,11 +230,18 @@ class ApiServer:
         self._poller = Poller()
         self._draining = False
         self._idle = asyncio.Event()
+        self._ports: dict[str, Port] = {}
+        """The bound ports, by what they demand: "plain", "tls" or "certificate"."""
+        self._users: LocalUsers | None = None
+        """The check of callers' users. It exists once the ports are bound, if the node serves only its own user."""
         self.tls_port = self.certificates_port = 0
         """The bound TLS ports. `start` sets each of them that is configured."""
 
     async def start(self) -> int:
-        """Start listening, and return the plaintext port. Raise `OSError` if an address cannot be bound."""
+        """Start listening, and return the plaintext port.
+
+        Raise `OSError` if an address cannot be bound, or if the users of callers must be known and cannot be.
+        """
         reflection_servicer = reflection.aio.ReflectionServicer((*SERVICES, HEALTH, reflection.SERVICE_NAME))
         methods: dict[str, Row] = {
             **{f"{PACKAGE}.{name}": row for name, row in METHODS.items()},
@@ -252,15 +260,21 @@ class ApiServer:
             "grpc.max_allowed_incoming_connections": limits.connections_max,
             "grpc.server_handshake_timeout_ms": limits.handshake_ms_max,
         }
+        if guard.own_user_only:
+            self._users = LocalUsers()
+            self._users.open()
         with self._poller.capture_new_threads():
             server = aio.server(handlers=[_Routes(methods, self._build_handler)], options=list(options.items()))
         port = _bind_port(server, self._address)
+        self._ports["plain"] = Port(self._address, port)
         if tokens:
             self.tls_port = _bind_port(server, tokens, _build_tls_server_credentials(guard, clients=False))
+            self._ports["tls"] = Port(tokens, self.tls_port)
         if certificates:
             self.certificates_port = _bind_port(
                 server, certificates, _build_tls_server_credentials(guard, clients=True)
             )
+            self._ports["certificate"] = Port(certificates, self.certificates_port)
         await self._update_health()
         await server.start()
         self._server = server
@@ -314,6 +328,8 @@ class ApiServer:
         await self.leave(grace_s)
         server, self._server = self._server, None
         await server.stop(grace=STOP_GRACE_S)
+        if self._users is not None:
+            self._users.close()
 
     async def _update_health(self) -> None:
         serving = self._is_ready()
@@ -329,7 +345,7 @@ class ApiServer:
     async def invoke(self, name: str, request: Message, *, token: str = "", peer: str = "console") -> Any:
         """Call a unary method, such as "CleanupService.Pause", in process, with the same checks as a gRPC call.
 
-        Raise `CallError` if the call fails.
+        The caller must have checked the user who asks. Raise `CallError` if the call fails.
         """
         method, right = METHODS[name]
         call = Call(self._node, lambda: None)
@@ -383,10 +399,10 @@ class ApiServer:
         streams_requests = descriptor.client_streaming
         streams_responses = descriptor.server_streaming
         counts_as_stream = streams_responses or right.waits
-        guard = self._node.access
         observer = self._observer.create_method_observer(service, descriptor.name, _rpc_kind(descriptor))
+        identifies_callers = self._node.access.identifies_callers or self._users is not None
         # A keep-alive stream authorizes each of its messages itself.
-        authorizes_here = guard.mode is not Mode.OFF and not (streams_requests and right.renews)
+        authorizes_here = identifies_callers and not (streams_requests and right.renews)
         is_logged = audit.build_audit_predicate(right, GetMessageClass(descriptor.input_type))
 
         async def serve(received: Any, context: Context) -> Any:
@@ -401,14 +417,14 @@ class ApiServer:
                 if service == HEALTH:
                     result = await method(parse(received), context)
                 else:
-                    if guard.identifies_callers:
-                        call.rights = Rights(guard, extract_call_credentials(context), short_name, right)
+                    if identifies_callers:
+                        call.rights = self._identify_caller(context, short_name, right)
                     running = self._admit_call(
                         call, short_name, right, streams=counts_as_stream, peek=lambda: parse(received)
                     )
                     request = received if streams_requests else parse(received)
                     call.begin(request)
-                    if authorizes_here:
+                    if authorizes_here and call.rights.checked:
                         await access.authorize(call, request)
                     if streams_responses:
                         result = await self._send_stream(call, method(call, request), context)
@@ -434,6 +450,24 @@ class ApiServer:
                     audit.log_call(call, short_name, context.peer(), request, result)
 
         return serve
+
+    def _identify_caller(self, context: Context, name: str, right: Right) -> Rights:
+        """Return the rights of whoever made this call. Raise `CallError` if the caller has left without a trace."""
+        guard = self._node.access
+        if self._users is not None:
+            owner = self._find_port(context).find_owner(context.peer(), self._users)
+            if owner is Owner.STRANGER:
+                return Rights(guard, Credentials(is_stranger=True), name, right)
+            if owner is Owner.GONE:
+                # This is no sign of life. Otherwise a holder that is killed during a heartbeat would get holds.
+                raise errors.from_reason("PERMISSION_DENIED", "the connection was closed before its user was known")
+        return Rights(guard, extract_call_credentials(context), name, right) if guard.identifies_callers else UNCHECKED
+
+    def _find_port(self, context: Context) -> Port:
+        """Return the port at which a call has arrived."""
+        if self._is_plaintext(context):
+            return self._ports["plain"]
+        return self._ports["certificate" if "x509_pem_cert" in context.auth_context() else "tls"]
 
     def _admit_call(
         self, call: Call, name: str, right: Right, *, streams: bool, peek: Callable[[], object] = object
@@ -536,7 +570,7 @@ class ApiServer:
 
         The leader's address is sent only to callers without TLS, because that address may be a plaintext port.
         """
-        return self._node.access.tls is None or not _has_tls(context.auth_context())
+        return self._node.access.tls is None or not has_tls(context.auth_context())
 
     def _error_for_failed_call(
         self, error: Exception, call: Call, descriptor: Any, context: Context
@@ -576,23 +610,6 @@ def _rpc_kind(descriptor: Any) -> str:
     if descriptor.client_streaming:
         return "bidi_stream"
     return "server_stream" if descriptor.server_streaming else "unary"
-
-
-def extract_call_credentials(context: Context) -> Credentials:
-    """Extract the caller's bearer token and client certificate from a call. Only the token's hash is returned."""
-    proof = ""
-    properties = context.auth_context()
-    for key, value in context.invocation_metadata() or ():
-        if key == "authorization" and isinstance(value, str) and value[:7].lower() == "bearer ":
-            proof = token_proof(value[7:].strip())
-    if _has_tls(properties):
-        chain = (*properties.get("x509_pem_cert", ()), *properties.get("x509_pem_cert_chain", ()))
-        return Credentials(proof, b"".join(chain))
-    return Credentials(proof, exposed=not context.peer().startswith(LOOPBACK_PEERS))
-
-
-def _has_tls(properties: Mapping[str, Iterable[bytes]]) -> bool:
-    return b"ssl" in properties.get("transport_security_type", ())
 
 
 def _build_tls_server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentials:

@@ -9,7 +9,7 @@ This module must not depend on the order of starting and stopping (`running`), o
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 import garbagetruck
 from garbagetruck.base.units import NS_PER_S
@@ -58,7 +58,7 @@ from garbagetruck.cluster.node.world import World, make_id_generator
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.raft.connections import TOO_OLD
 from garbagetruck.cluster.raft.log import Role
-from garbagetruck.cluster.raft.settings import Identity, RaftMember
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.replication.applier import Applier
@@ -157,7 +157,7 @@ class Core:
             members=to_raft_members(self.directory.places),
             founders=None if identity.joined else [each.id for each in settings.cluster.members],
             folder=folder.raft,
-            settings=raft_settings(settings),
+            settings=_build_raft_settings(settings),
             thread_factory=world.threads.make,
             monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
@@ -406,7 +406,7 @@ class NodeParts:
             identity=_to_raft_identity(identity),
             members=to_peer_members(core.directory.places),
             disks=MemberDisks(core.machine.members),
-            settings=raft_settings(settings),
+            settings=_build_raft_settings(settings),
             # Each relayed worker may have two requests in flight: its Poll, and the notice that it has disconnected.
             outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,
             monotonic_ns=world.clocks.monotonic_ns,
@@ -524,9 +524,6 @@ def build_http_server(node: NodeParts, api: ApiServer) -> HttpServer:
     settings = node.settings
     address = settings.http_listen
     tls = settings.api_tls
-    tls_files = None
-    if settings.console.tls and tls.certificate and tls.key:
-        tls_files = (tls.certificate, tls.key)
     return HttpServer(
         address.host,
         address.port,
@@ -534,8 +531,10 @@ def build_http_server(node: NodeParts, api: ApiServer) -> HttpServer:
         node.core.machine,
         node.core.metrics,
         invoke=api.invoke,
+        access=node.core.access,
         hosts=(settings.member.http.host, *settings.console.hosts),
-        tls=tls_files,
+        tls=(tls.certificate, tls.key) if tls.certificate and tls.key else None,
+        console_needs_tls=settings.console.tls,
     )
 
 
@@ -560,6 +559,7 @@ def _build_access_control(settings: NodeSettings, world: World) -> Access:
     others = {f"raft.{key}": getattr(settings.raft, key) for key in watched}
     return Access(
         mode=Mode(settings.access.mode),
+        own_user_only=settings.access.mode != "enforce" and not settings.access.insecure,
         grants=settings.access.grants,
         tls=api_tls_settings(settings),
         other_certificates={key: path for key, path in others.items() if path is not None},
@@ -567,6 +567,12 @@ def _build_access_control(settings: NodeSettings, world: World) -> Access:
         history=settings.node.data_dir / "access-history.json",
         wall_ms=world.clocks.wall_ms,
     )
+
+
+def _build_raft_settings(settings: NodeSettings) -> RaftSettings:
+    """Return the settings of the Raft port and the peer port. Grants do not apply there, so they open neither."""
+    is_open = settings.raft.insecure_plaintext or (settings.access.insecure and settings.access.mode != "enforce")
+    return replace(raft_settings(settings), serves_other_users=is_open)
 
 
 def _start_stopwatch(monotonic_ns: Callable[[], int], observe: Callable[[float], None]) -> Callable[[], None]:

@@ -96,7 +96,7 @@ class Health:
             (status.leader is None, "no leader is known"),
             (
                 status.leader is not None and not self.can_reach(status.leader),
-                f"the leader, {status.leader}, cannot be reached at its peer address",
+                "the leader cannot be reached at its peer address",
             ),
             (lag_entries > LAG_ENTRIES_MAX, f"{lag_entries} committed entries are not applied yet"),
             (self.stuck_checks > STUCK_CHECKS_MAX, "writes to the data disk hang"),

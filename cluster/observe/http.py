@@ -4,8 +4,12 @@
 - `/livez`: 200 while the event loop is running. A missing leader is no reason to restart the node, so it is ignored.
 - `/readyz`: 200 if the node can serve clients, otherwise 503 with the reasons.
 
-These three paths are served from memory. They need no authentication, accept any `Host` header, and work with or
-without TLS. The console has separate security checks for its paths.
+These three paths are served from memory, with or without TLS.
+
+Invariants:
+- The two probes answer everybody, so they tell no names.
+- If the node serves only its own user, every other path is refused to other users. The console relies on this check.
+- With grants enforced, the metrics need a token that may see the whole cluster, and that came over TLS or loopback.
 """
 
 import asyncio
@@ -13,15 +17,23 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from prometheus_client import make_wsgi_app
 from prometheus_client.registry import Collector
 
+from garbagetruck.cluster.access.grants import Mode, token_proof
+from garbagetruck.cluster.access.guard import Access, Credentials
+from garbagetruck.cluster.access.local_users import OWN_USER_ONLY, LocalUsers, Owner
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.observe.console.site import FORM_BYTES_MAX, Console
+from garbagetruck.cluster.observe.console.site import FORM_BYTES_MAX, Console, is_tls_or_loopback
 from garbagetruck.cluster.observe.console.visit import Curves, Invoke
 from garbagetruck.cluster.observe.listener import Certificate, Listener
 from garbagetruck.cluster.observe.metrics import GoStatusCodeCollector
 from garbagetruck.cluster.status import NodeStatus
+
+PROBES = ("/livez", "/readyz")
+METRICS_ROLES = ("monitor", "admin")
+METRICS_GRANT = 'a grant with role = "monitor" and namespaces = ["*"]; see `garbagetruck docs monitoring`'
 
 
 class HttpServer:
@@ -39,25 +51,35 @@ class HttpServer:
         exposition: Collector,
         *,
         invoke: Invoke,
+        access: Access,
         hosts: Sequence[str] = (),
         tls: tuple[Path, Path] | None = None,
+        console_needs_tls: bool = False,
     ) -> None:
         """Set up the server without opening its port.
 
         If `port` is 0, a free port is chosen. `hosts` lists the DNS names under which the console may be accessed.
-        `tls` holds the paths of the console's certificate and private key.
+        `tls` holds the paths of the port's certificate and private key.
         """
         self._address = (host, port)
         self._status = status
+        self._access = access
+        self._users = LocalUsers()
         self._exposition = exposition
         self.curves = Curves(machine, lambda: not status().not_ready)
-        self._console = Console(invoke, status, self.curves, (host, *hosts), has_tls=tls is not None)
+        self._console = Console(invoke, status, self.curves, (host, *hosts), needs_tls=console_needs_tls)
         self._certificate = None if tls is None else Certificate(*tls)
         self._listener: Listener | None = None
 
     async def start(self) -> int:
-        """Start listening, and return the port. Raise `OSError` if the address or the certificate cannot be used."""
+        """Start listening, and return the port.
+
+        Raise `OSError` if the address or the certificate cannot be used, or if visitors' users cannot be known.
+        """
         app = web.Application(client_max_size=FORM_BYTES_MAX)
+        if self._access.own_user_only:
+            self._users.open()
+            app.middlewares.append(self._refuse_other_users)
         app.router.add_get("/metrics", self._handle_metrics)
         app.router.add_get("/livez", self._handle_livez)
         app.router.add_get("/readyz", self._handle_readyz)
@@ -74,8 +96,35 @@ class HttpServer:
         self._listener = None
         if listener is not None:
             await listener.stop()
+        self._users.close()
+
+    @web.middleware
+    async def _refuse_other_users(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.path not in PROBES:
+            if self._users.find_owner_of(request.transport) is not Owner.OWN_USER:
+                raise web.HTTPForbidden(text=f"Refused: {OWN_USER_ONLY}.\n")
+            self._console.check_host(request)  # The user's browser may be calling for another web site.
+        return await handler(request)
+
+    def _require_monitor(self, request: web.Request) -> None:
+        """Reject a request unless its bearer token may read the metrics, which have the names of all tenants."""
+        if not is_tls_or_loopback(request):
+            remedy = "use https" if self._certificate else "set api_tls.certificate, and use https"
+            raise web.HTTPForbidden(text=f"Off loopback, the metrics need TLS: {remedy}.\n")
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        is_bearer = scheme.lower() == "bearer" and token.isascii()
+        caller = self._access.identify(Credentials(token_proof(token.strip()) if is_bearer else ""))
+        if caller.problem:
+            raise web.HTTPUnauthorized(
+                text=f"The metrics need a valid bearer token of {METRICS_GRANT}.\n",
+                headers={"WWW-Authenticate": "Bearer"},
+            )
+        if caller.grant.role not in METRICS_ROLES or not caller.grant.covers(""):
+            raise web.HTTPForbidden(text=f"The metrics need {METRICS_GRANT}.\n")
 
     async def _handle_metrics(self, request: web.Request) -> web.Response:
+        if self._access.mode is Mode.ENFORCE:
+            self._require_monitor(request)
         exposition = (
             GoStatusCodeCollector(self._exposition) if request.query.get("grpc_code") == "go" else self._exposition
         )
@@ -94,8 +143,6 @@ class HttpServer:
         body = {
             "ready": not status.not_ready,
             "reasons": list(status.not_ready),
-            "node": status.node_id,
-            "leader": status.leader_id or None,
             "commit_index": status.commit_index,
             "applied_index": status.applied_index,
         }

@@ -784,6 +784,7 @@ class Peering:
         settings = self._settings
         return TcpNetwork(
             tls=None if settings.tls is None else Credentials(settings.tls),
+            own_user_only=settings.tls is None and not settings.serves_other_users,
             handshake_s=settings.handshake_ms_max / 1_000,
             strangers_max=settings.strangers_max,
             monotonic_ns=self._monotonic_ns,

@@ -7,6 +7,7 @@ Invariants:
 
 - A link's owner gets `on_open` first and `on_lost` last, each once. An exception of the owner goes to `on_bug`, because
   asyncio would only log it.
+- Where only the node's own user is served, no link to another user opens, whichever side has dialled.
 - A malformed frame ends its link. The owner bounds the write buffer by checking `waiting_bytes` after every message.
 - A failed connection never stops the listener. A slow TLS handshake is aborted. Beyond `strangers_max` handshakes,
   one of them is ended (`choose_connection_to_evict`).
@@ -28,6 +29,7 @@ from typing import Any, Protocol, cast, override
 import structlog
 
 from garbagetruck.base.addresses import choose_bind_host
+from garbagetruck.cluster.access.local_users import LocalUsers, Owner
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, describe_handshake_error, get_peer_names
@@ -70,6 +72,7 @@ class Link(asyncio.Protocol):
 
     With TLS, the link opens after the handshake, and `names` are the names in the peer's certificate. `expected` is the
     node that was dialled, or None for an incoming connection. `address` is the remote host, for log messages.
+    If `admits` returns False for the connection, the link is aborted, and its owner never hears of it.
     """
 
     def __init__(
@@ -81,8 +84,10 @@ class Link(asyncio.Protocol):
         address: str,
         monotonic_ns: Callable[[], int],
         on_bug: Callable[[BaseException], None],
+        admits: Callable[[asyncio.BaseTransport], bool] | None = None,
     ) -> None:
         self._wire_format = wire_format
+        self._admits = admits
         self.expected = expected
         self.address = address
         self.names: PeerNames | None = None
@@ -130,6 +135,9 @@ class Link(asyncio.Protocol):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._admits is not None and not self._admits(transport):
+            cast("asyncio.Transport", transport).abort()
+            return
         self._transport = cast("asyncio.Transport", transport)
         self.names = get_peer_names(transport.get_extra_info("ssl_object"))
         self.read_ns = self._monotonic_ns()
@@ -183,6 +191,9 @@ ACCEPT_PAUSE_S = 0.1
 """The pause after a failed accept, for example when file descriptors have run out."""
 
 BACKLOG = 64
+
+USE_TLS = "give the nodes certificates (`garbagetruck tls init`), or set raft.insecure_plaintext = true"
+ANOTHER_USER = f"without TLS, a node talks only to its own user and root; run the nodes as one user, or {USE_TLS}"
 
 LOOKUPS_MAX = 1_024
 """The maximum number of distinct DNS lookups in progress on one loop. Further lookups fail immediately."""
@@ -287,13 +298,15 @@ class Network(Protocol):
 class TcpNetwork:
     """The `Network` implementation for real TCP sockets, with optional TLS.
 
-    `refuse` is called with (cause, address, details) for each incoming connection that fails before it opens.
+    `refuse` is called with (cause, address, details) for each incoming connection that fails before it opens. With
+    `own_user_only`, it is also called for each connection whose other end belongs to neither this user nor root.
     """
 
     def __init__(
         self,
         *,
         tls: Credentials | None,
+        own_user_only: bool,
         handshake_s: float,
         strangers_max: int,
         monotonic_ns: Callable[[], int],
@@ -303,6 +316,7 @@ class TcpNetwork:
     ) -> None:
         self._wire_format = wire_format
         self._tls = tls
+        self._users = LocalUsers(USE_TLS) if own_user_only else None
         self._handshake_s = handshake_s
         self._strangers_max = strangers_max
         self._monotonic_ns = monotonic_ns
@@ -315,6 +329,8 @@ class TcpNetwork:
 
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
+        if self._users is not None:
+            self._users.open()
         host = choose_bind_host(own.host)
         found = await loop.getaddrinfo(host, own.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, _, _, _, address = found[0]
@@ -343,6 +359,8 @@ class TcpNetwork:
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._listening is not None:
             self._listening.close()
+        if self._users is not None:
+            self._users.close()
 
     # -- Accepting -----------------------------------------------------------------------------------------------------
 
@@ -407,7 +425,14 @@ class TcpNetwork:
             address=address,
             monotonic_ns=self._monotonic_ns,
             on_bug=self._on_bug,
+            admits=None if self._users is None else partial(self._admits_user, self._users, address),
         )
+
+    def _admits_user(self, users: LocalUsers, address: str, transport: asyncio.BaseTransport) -> bool:
+        found = users.find_owner_of(transport)
+        if found is Owner.STRANGER:
+            self._refuse("another user", address, ANOTHER_USER)
+        return found is Owner.OWN_USER
 
     def _on_handshake_done(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():

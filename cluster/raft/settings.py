@@ -117,6 +117,8 @@ class RaftSettings:
     """A peer that announces an older format than this is refused."""
     insecure_plaintext: bool = False
     """Allow any address without TLS. Anyone who reaches a Raft port can then read and write the cluster's state."""
+    serves_other_users: bool = False
+    """Without TLS, exchange messages with anybody, and not only with processes of this node's user and of root."""
 
     def __post_init__(self) -> None:
         too_often = "more frequent snapshots leave no time for other work"

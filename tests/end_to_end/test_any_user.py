@@ -64,7 +64,10 @@ RACES_MIN = 5
 @pytest.fixture(scope="module")
 def cluster():
     """Not in pytest's folder, which other users cannot enter."""
-    with tempfile.TemporaryDirectory() as folder, LocalCluster(Path(folder).resolve() / "up", nodes=1) as local:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalCluster(Path(folder).resolve() / "up", nodes=1, environ={"GARBAGETRUCK_ACCESS_INSECURE": "true"}) as local,
+    ):
         for each in (local.folder.parent, local.folder):
             each.chmod(0o755)
         with garbagetruck.connect_sync(local.endpoints, timeout=30) as local.truck:

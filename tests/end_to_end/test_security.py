@@ -20,7 +20,7 @@ from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import eventually
-from tests.unit.api.callers import BY_ROLE, Caller, check_every_method, file
+from tests.unit.api.callers import BY_ROLE, Caller, check_every_method, file, token
 
 PAGE = "docs/operations/security.md"
 
@@ -103,7 +103,8 @@ async def check_node(node):
         lease = await admin.acquire(node.id, holder="h", ttl_ms=1_000, grace_ms=60_000, cleanup=file(node.id))
         await eventually(is_held)
         await check_every_method(channel)
-        async with web.get(f"http://{node.http}/metrics") as metrics:
+        monitor = {"Authorization": f"Bearer {token('monitor')}"}
+        async with web.get(f"http://{node.http}/metrics", headers=monitor, raise_for_status=True) as metrics:
             return f"{await metrics.text()}{await admin('GetStatus')}{await admin('ListEvents', page_size=1_000)}"
 
 

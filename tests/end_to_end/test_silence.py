@@ -122,7 +122,9 @@ def served():
     """Not in pytest's folder, which other users cannot enter."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        LocalCluster(Path(folder).resolve() / "up", nodes=1) as cluster,
+        LocalCluster(
+            Path(folder).resolve() / "up", nodes=1, environ={"GARBAGETRUCK_ACCESS_INSECURE": "true"}
+        ) as cluster,
         garbagetruck.connect_sync(cluster.endpoints, timeout=30) as operator,
     ):
         for name in ("default", HASTY):

@@ -105,13 +105,13 @@ class Console:
     """The web console's request handlers and its table of logins. All methods run on the node's main event loop."""
 
     def __init__(
-        self, invoke: Invoke, status: Callable[[], NodeStatus], curves: Curves, hosts: Sequence[str], *, has_tls: bool
+        self, invoke: Invoke, status: Callable[[], NodeStatus], curves: Curves, hosts: Sequence[str], *, needs_tls: bool
     ) -> None:
         self._invoke = invoke
         self._status = status
         self._curves = curves
         self._hosts = {"localhost", *(each.lower().removesuffix(".") for each in hosts)}
-        self._has_tls = has_tls
+        self._needs_tls = needs_tls
         self._logins: dict[str, Login] = {}
         self._rendering = asyncio.Semaphore(CONCURRENT_PAGES_MAX)
         self._searching = asyncio.Semaphore(CONCURRENT_SEARCHES_MAX)
@@ -136,7 +136,7 @@ class Console:
             self._check_request(request)
             login = self._logins.get(request.cookies.get(self._cookie_name(), ""))
             token = ""
-            if login and login.ends_s > time.monotonic() and _is_tls_or_loopback(request):
+            if login and login.ends_s > time.monotonic() and is_tls_or_loopback(request):
                 token = login.token
             visit = Visit(self._invoke, self._curves, token, await _parse_request_fields(request))
             try:
@@ -152,17 +152,21 @@ class Console:
 
         return handle_request
 
-    def _check_request(self, request: web.Request) -> None:
-        """Reject a request with an unknown `Host`, or a POST from another site.
-
-        Redirect to HTTPS if TLS is configured.
-        """
+    def check_host(self, request: web.Request) -> None:
+        """Reject a request with an unknown DNS name in its `Host` header."""
         host = _parse_host_header(request)
         if host not in self._hosts and _parse_ip_address(host) is None:
             raise web.HTTPMisdirectedRequest(
                 text="This host name is not allowed. Add it to the setting console.hosts.\n"
             )
-        if self._has_tls and not request.secure:
+
+    def _check_request(self, request: web.Request) -> None:
+        """Reject a request with an unknown `Host`, or a POST from another site.
+
+        Redirect to HTTPS if TLS is configured.
+        """
+        self.check_host(request)
+        if self._needs_tls and not request.secure:
             raise web.HTTPSeeOther(f"https://{request.host}{request.rel_url}")
         if request.method == "POST" and not _is_same_origin(request):
             raise web.HTTPForbidden(text="Only the console's own pages may send this form. Scripts use the API.\n")
@@ -256,11 +260,11 @@ class Console:
 
     def _render_login_form(self, request: web.Request, visit: Visit, code: int) -> web.Response:
         then = visit.get("then") if request.path == "/login" else str(request.rel_url)
-        return self._render_page(request, visit, "login", code, then=then, is_private=_is_tls_or_loopback(request))
+        return self._render_page(request, visit, "login", code, then=then, is_private=is_tls_or_loopback(request))
 
     async def _handle_login(self, request: web.Request, visit: Visit) -> web.Response:
         """Show the login form, or validate the submitted token and set the login cookie."""
-        if not _is_tls_or_loopback(request):
+        if not is_tls_or_loopback(request):
             return self._render_login_form(request, visit, 403)
         if request.method != "POST":
             return self._render_login_form(request, visit, 200)
@@ -340,7 +344,7 @@ def _is_loopback(text: str | None) -> bool:
     return text == "localhost" if address is None else address.is_loopback
 
 
-def _is_tls_or_loopback(request: web.Request) -> bool:
+def is_tls_or_loopback(request: web.Request) -> bool:
     """Return True if the connection uses TLS or loopback, so that it cannot be read on the network."""
     return request.secure or _is_loopback(request.remote)
 

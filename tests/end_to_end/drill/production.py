@@ -7,7 +7,7 @@ import shutil
 import ssl
 import time
 from contextlib import ExitStack, closing, contextmanager
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -67,8 +67,9 @@ class Production(Systemd):
 
     def scrape(self, node):
         trust = HTTPSHandler(context=ssl.create_default_context(cafile=self.operator / "tls/api-ca.pem"))
-        url = f"https://{self.address(node)}:7201/metrics"
-        with build_opener(ProxyHandler({}), trust).open(url, timeout=30) as answer:
+        token = (self.operator / "monitor.token").read_text().strip()
+        request = Request(f"https://{self.address(node)}:7201/metrics", headers={"Authorization": f"Bearer {token}"})
+        with build_opener(ProxyHandler({}), trust).open(request, timeout=30) as answer:
             return [
                 each for family in text_string_to_metric_families(answer.read().decode()) for each in family.samples
             ]

@@ -12,8 +12,8 @@ from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.grants import Mode, token_proof
 from garbagetruck.cluster.access.guard import Credentials
 from garbagetruck.cluster.api.call import ApiLimits
+from garbagetruck.cluster.api.callers import extract_call_credentials
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.server import extract_call_credentials
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.records import RECENT_MAX, Cleaned, CleanupSpec, Removed
 from garbagetruck.cluster.machine.records.operations import AcquireLease

@@ -22,7 +22,7 @@ def test_not_ready_if_leader_peer_port_is_unreachable() -> None:
     health = health_under("n1")
     assert health.ready
     health.can_reach = lambda node_id: node_id != "n1"
-    assert health.reasons_not_ready() == ("the leader, n1, cannot be reached at its peer address",)
+    assert health.reasons_not_ready() == ("the leader cannot be reached at its peer address",)
     assert health_under(None).reasons_not_ready() == ("no leader is known",)
 
 

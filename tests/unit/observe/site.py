@@ -56,7 +56,8 @@ class Site:
         self.api, self.machine, self.facts = api, api.gateway.machine, {}
         self.metrics = NodeMetrics(self.status, self.machine)
         address = options.pop("address", ("127.0.0.1", 0))
-        self.server = HttpServer(*address, self.status, self.machine, self.metrics, invoke=api.server.invoke, **options)
+        options |= {"invoke": api.server.invoke, "access": api.backend.access}
+        self.server = HttpServer(*address, self.status, self.machine, self.metrics, **options)
 
     def status(self):
         return a_node(access=self.api.backend.access.status(), **self.facts)

@@ -53,8 +53,6 @@ async def test_a_node_without_a_leader_is_alive_and_not_ready(site):
     assert json.loads(page.body) == {
         "ready": False,
         "reasons": ["no leader is known"],
-        "node": "n1",
-        "leader": None,
         "commit_index": 42,
         "applied_index": 40,
     }
@@ -68,7 +66,7 @@ async def test_busy_port_or_missing_certificate_fails_start(site, tmp_path):
 
 
 async def test_tls_redirects_pages_and_reloads_certificate(tls, tmp_path):
-    async with served(tls=tls) as site:
+    async with served(tls=tls, console_needs_tls=True) as site:
         assert (await site.get("/readyz", allow_redirects=False)).status == 200
         moved = await site.get("/events?ns=a", allow_redirects=False)
         assert moved.headers["Location"] == f"https://127.0.0.1:{site.port}/events?ns=a"

@@ -99,6 +99,7 @@ async def network(refused: list[str]) -> AsyncIterator[TcpNetwork]:
     bugs: list[BaseException] = []
     made = TcpNetwork(
         tls=None,
+        own_user_only=False,
         handshake_s=5.0,
         strangers_max=4,
         monotonic_ns=lambda: 0,
