@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Only what the claim committed is deleted, and the snapshots of those blobs, which Azure cannot keep without them.
+- Only what the claim committed is deleted. An erasure also deletes the snapshots of those blobs.
 - A prefix, and any erased target, counts as cleaned only when a listing after the last deletion shows nothing (I13).
   For an erasure, that listing includes versions, soft-deleted copies and uncommitted blocks (I20).
 - Something is said to remain only if an answer of Azure has shown it (I17).

@@ -59,6 +59,7 @@ class Wait:
 
 LEASED = Wait("a program holds an Azure lease on the blob, and the handler never breaks one")
 LEGAL_HOLD = Wait("the blob is under a legal hold")
+HAS_SNAPSHOTS = Wait("the blob has snapshots, which Azure would delete with it; delete them, or `erase` the blob")
 
 
 def wait_for_retention(until_s: float | None) -> Wait:

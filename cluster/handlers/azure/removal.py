@@ -4,6 +4,7 @@ Invariants:
 
 - An entry counts as deleted only if Azure confirms that, and as missing only after `BlobNotFound` (I13).
 - A lease, a hold or a retention is no failure, and no request breaks or lifts one.
+- Only an erasure deletes snapshots. Azure cannot keep them without their blob, so any other cleanup waits (I21).
 - A key that could be read as another key is never sent.
 
 Its code runs on the connection's event loop.
@@ -15,6 +16,7 @@ from dataclasses import replace
 
 from garbagetruck.cluster.handlers.azure.answers import Deleted
 from garbagetruck.cluster.handlers.azure.contents import (
+    HAS_SNAPSHOTS,
     LEASED,
     LEGAL_HOLD,
     Contents,
@@ -35,6 +37,7 @@ RESERVE_SHARE = 0.25
 """The last fraction of an attempt's time, in which no deletion starts, so that there is time to report progress."""
 
 _WAITS = {
+    SNAPSHOTS_PRESENT: HAS_SNAPSHOTS,
     "LeaseIdMissing": LEASED,
     "BlobImmutableDueToLegalHold": LEGAL_HOLD,
     "BlobImmutableDueToPolicy": wait_for_retention(None),
@@ -107,7 +110,7 @@ class Removal:
         try:
             return await self._deletions.delete(self._container, entry, self._may_proceed)
         except AzureError as error:
-            if error.code != SNAPSHOTS_PRESENT:
+            if error.code != SNAPSHOTS_PRESENT or not self._call.is_final:
                 raise
         # Snapshots are included only after this refusal, because nothing else tells that there were any.
         deleted = await self._deletions.delete(self._container, entry, self._may_proceed, with_snapshots=True)

@@ -113,16 +113,30 @@ async def test_every_type_and_tier_of_blob_is_deleted(handler, container):
 
 
 @pytest.mark.parametrize("parameters", [{"key": "tmp/d/a"}, {"prefix": "tmp/d/"}])
-@pytest.mark.parametrize("erasing", [False, True])
-async def test_snapshots_go_with_their_blob_and_the_result_says_so(handler, container, parameters, erasing):
+async def test_erasure_deletes_snapshots_and_the_result_says_so(handler, container, parameters):
     await put(container, "tmp/d/a")
     await container.get_blob_client("tmp/d/a").create_snapshot()
     assert await handler.find_traces(parameters, "") == Traces(
         exists=True, is_folder="prefix" in parameters, versions=1
     )
-    result = await attempt(handler, erasing=erasing, **parameters)
+    result = await attempt(handler, erasing=True, **parameters)
     assert result == CleanupResult.done(because=cleaner.SNAPSHOTS_DELETED)
     assert await names_in(container) == []
+
+
+@pytest.mark.parametrize("parameters", [{"key": "tmp/d/a"}, {"prefix": "tmp/d/"}])
+async def test_i21_cleanup_waits_while_a_blob_has_snapshots(handler, container, parameters):
+    await put(container, "tmp/d/a", "tmp/d/b", "tmp/d/c")  # enough for a batch request
+    blob = container.get_blob_client("tmp/d/a")
+    await blob.create_snapshot()
+    if "prefix" in parameters:
+        assert (await attempt(handler, **parameters)).verdict is Verdict.GOES_ON
+        assert set(await names_in(container)) == {"tmp/d/a"}
+    result = await attempt(handler, **parameters)
+    assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, True, True)
+    assert (await names_in(container)).count("tmp/d/a") == 2
+    await blob.delete_blob("only")
+    assert (await attempt(handler, **parameters)).verdict is Verdict.DONE
 
 
 @pytest.mark.parametrize("parameters", [{"key": "tmp/d/a"}, {"prefix": "tmp/d/"}])
