@@ -306,6 +306,7 @@ _OPTIONS: Mapping[str, OptionNeeds] = {
     "http": {
         **_SERVICE,
         "base_url": ALWAYS,
+        "insecure_plaintext": ALWAYS,
         "method": ALWAYS,
         "headers": ALWAYS,
         "signing_secret": ALWAYS,

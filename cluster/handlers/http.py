@@ -5,6 +5,7 @@ Invariants:
 - A client chooses only a path below the base URL. The client gives plain text, and this module URL-encodes it.
 - The base URL is unambiguous, and has no credentials, query or fragment. The base URLs of two handlers do not overlap.
 - Connections go only to allowed addresses (see services.py), and redirects are not followed.
+- Nothing is sent to another machine without TLS, unless `insecure_plaintext` is set (I21).
 - Options cannot inject a header, or override one that the handler sets, except `User-Agent` and `Accept-Encoding`.
 - The values of the configured headers are redacted from quoted response bodies (see `find_words_to_redact`).
 - At most `ANSWER_BYTES_MAX` of a response body are read, for at most `ANSWER_TIMEOUT_S`.
@@ -111,6 +112,8 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
 
     base_url: str
     """The URL to which a client's path is appended: `https://host[:port][/path]`, or the same with `http://`."""
+    insecure_plaintext: bool = False
+    """Whether an `http://` address on another machine is allowed."""
     method: Literal["DELETE", "POST"] = "DELETE"
     headers: dict[str, str] = msgspec.field(default_factory=dict)
     """Extra headers to send with each request, such as credentials."""
@@ -145,6 +148,7 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
     for keys in (["signing_secret"], ["answer_header"], ["tls", "authority"]):
         reject_empty_secret(handler, options, *keys)
     _check_base_url(handler, parsed.base_url, parsed.allow_addresses)
+    services.require_tls_off_loopback(handler, "base_url", parsed.base_url, is_waived=parsed.insecure_plaintext)
     if len(parsed.headers) > HEADERS_MAX:
         raise HandlerSettingsError(handler, "headers", "has too many entries", f"name at most {HEADERS_MAX}")
     seen: set[str] = set()

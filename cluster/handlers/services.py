@@ -27,6 +27,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
+from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.printing import redact_secrets
 from garbagetruck.base.reading import FileError, check_pem_file, read_pem
 from garbagetruck.base.tls import accept_common_authorities
@@ -211,6 +212,15 @@ def split_url(handler: str, option: str, url: str, remedy: str) -> SplitResult:
     if parts.scheme not in ("http", "https") or not parts.hostname or port == 0:
         raise HandlerSettingsError(handler, option, "is not an http or https address", remedy)
     return parts
+
+
+def require_tls_off_loopback(handler: str, option: str, url: str, *, is_waived: bool) -> None:
+    """Raise `HandlerSettingsError` if a valid URL leads to another machine without TLS, unless that is waived."""
+    parts = urlsplit(url)
+    is_exposed = parts.scheme == "http" and not is_loopback(parts.hostname or "")
+    if is_exposed and not is_waived:
+        problem = "connects to another machine without TLS"
+        raise HandlerSettingsError(handler, option, problem, "write https://, or insecure_plaintext = true")
 
 
 def normalize_host(host: str) -> str:

@@ -35,7 +35,9 @@ async def service() -> AsyncIterator[Service]:
 @pytest.mark.parametrize("address", ["127.0.0.1", "::ffff:127.0.0.1"])  # a broken guard reaches only our own service
 async def test_name_of_private_address_is_refused(service: Service, address: str) -> None:
     names = Names([address])
-    async with http_handler(f"http://{HOST}:{service.port}", names=names, allow_addresses=()) as handler:
+    async with http_handler(
+        f"http://{HOST}:{service.port}", names=names, allow_addresses=(), insecure_plaintext=True
+    ) as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
     assert result.error.startswith(f"{HOST} resolves to {address}, and ")
@@ -46,7 +48,7 @@ async def test_name_of_private_address_is_refused(service: Service, address: str
 async def test_connects_to_checked_address(service: Service) -> None:
     names = Names(["127.0.0.1"], ["127.0.0.2"])
     base = f"http://{HOST}:{service.port}/base"
-    async with http_handler(base, names=names, allow_addresses=["127.0.0.1"]) as handler:
+    async with http_handler(base, names=names, allow_addresses=["127.0.0.1"], insecure_plaintext=True) as handler:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
         assert names.asked == [HOST], "resolved once"
     (request,) = service.requests
@@ -58,7 +60,7 @@ async def test_a_name_that_is_rebound_is_checked_again(service: Service, monkeyp
     monkeypatch.setattr("garbagetruck.cluster.handlers.services.RESOLVED_FOR_S", 0)
     service.headers = {"Connection": "close"}
     names = Names(["127.0.0.1"], ["127.0.0.1", "::ffff:127.0.0.1"])
-    async with http_handler(f"http://{HOST}:{service.port}", names=names) as handler:
+    async with http_handler(f"http://{HOST}:{service.port}", names=names, insecure_plaintext=True) as handler:
         assert (await handler.clean(call_of(handler, ROW))).verdict is Verdict.DONE
         result = await handler.clean(call_of(handler, ROW))
     assert "in another form" in result.error

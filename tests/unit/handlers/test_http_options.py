@@ -45,10 +45,17 @@ def test_bad_base_url_is_refused(base_url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "base_url", [BASE, "http://192.88.98.7:9000", "http://[2606:4700::11]:9000/a/b/", "https://x/a%20b"]
+    "base_url", [BASE, "http://localhost:9000", "https://[2606:4700::11]:9000/a/b/", "https://x/a%20b"]
 )
 def test_valid_base_url_is_accepted(base_url: str) -> None:
     assert read_http_options("index", {"base_url": base_url}).base_url == base_url
+
+
+@pytest.mark.parametrize("base_url", ["http://index.internal", "HTTP://192.88.98.7:9000", "http://[2606:4700::11]/a"])
+def test_i21_plaintext_to_another_machine_needs_consent(base_url: str) -> None:
+    with pytest.raises(HandlerSettingsError, match=r"base_url: .* without TLS.*insecure_plaintext = true"):
+        read_http_options("index", {"base_url": base_url})
+    assert read_http_options("index", {"base_url": base_url, "insecure_plaintext": True}).base_url == base_url
 
 
 @pytest.mark.parametrize(
