@@ -14,13 +14,12 @@ from typing import override
 
 from garbagetruck.cluster.handlers.bucket_errors import BucketError
 from garbagetruck.cluster.handlers.http import is_retry_later_response
+from garbagetruck.cluster.handlers.s3.options import FENCE_ADVICE
 from garbagetruck.cluster.handlers.services import retry_after_s
 
 MESSAGE_CHARACTERS_MAX = 300
-NO_VERSION_IDS = (
-    "the store lists no version ids, so a late delete could remove a newer object; choose another fence"
-    ' (fence = "gcs" for Google Cloud Storage)'
-)
+CHOOSE_FENCE = f"choose another fence: {FENCE_ADVICE}"
+NO_VERSION_IDS = f"the store lists no version ids, so a late delete could remove a newer object; {CHOOSE_FENCE}"
 
 _GONE = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload"})
 """The error codes which prove that an object, version or upload does not exist.

@@ -50,7 +50,7 @@ from garbagetruck.cluster.handlers.observations import InspectingHandler, Observ
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.environment import Bundle, find_ignored_variables
 from garbagetruck.cluster.handlers.s3.erasure import Deleter, Eraser
-from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
+from garbagetruck.cluster.handlers.s3.errors import CHOOSE_FENCE, StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.looks import Prefetched
 from garbagetruck.cluster.handlers.s3.options import (
     SCHEME,
@@ -76,10 +76,7 @@ DELETION_WAIT_S = 0.1
 The wait is short, because an unconditional deletion must follow soon after the check that the object is unchanged.
 """
 
-_IGNORES_CONDITIONS = (
-    "the store ignores If-Match, so a late delete could remove a newer object; choose another fence"
-    ' (fence = "gcs" for Google Cloud Storage)'
-)
+_IGNORES_CONDITIONS = f"the store ignores If-Match, so a late delete could remove a newer object; {CHOOSE_FENCE}"
 _MAY_IGNORE_CONDITIONS = (
     f"a test with a missing key suggests that {_IGNORES_CONDITIONS}. That test can be wrong; to repeat it with an"
     " empty object, set probe_object = true"
@@ -378,7 +375,7 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         match self._options.fence:
             case "version" if not await store.is_versioning_enabled(bucket):
                 problem = f"{bucket} does not keep versions, so a late delete could remove a newer object"
-                return f"{problem}; enable versioning, or choose another fence"
+                return f"{problem}; enable versioning, or {CHOOSE_FENCE}"
             case "etag" if bucket not in self._buckets_enforcing_if_match:
                 if not await self._probes.enforces_if_match(bucket, place.parent):
                     return _IGNORES_CONDITIONS if self._options.probe_object else _MAY_IGNORE_CONDITIONS

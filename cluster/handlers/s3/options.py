@@ -32,7 +32,7 @@ from garbagetruck.cluster.handlers.buckets import (
     require_allowed_key,
 )
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
-from garbagetruck.cluster.handlers.services import split_url, store_address_from_url
+from garbagetruck.cluster.handlers.services import require_tls_off_loopback, split_url, store_address_from_url
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
@@ -53,6 +53,8 @@ _AWS_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn", ".api.aws")
 _CREDENTIAL = re.compile(r"[\x21-\x7e]+")
 
 Fence = Literal["version", "gcs", "etag", "none"]
+FENCE_ADVICE = '"etag" for AWS, "gcs" for Google Cloud Storage, or "none" for MinIO and others'
+"""The fences that messages suggest. They all leave an object's old versions alone."""
 
 
 class CredentialOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -132,6 +134,8 @@ def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
         # The value is not quoted, because somebody may have put the credentials themselves there.
         remedy = 'write true for those of AWS, or "google", without a file or a key'
         raise HandlerSettingsError(handler, "ambient_credentials", "names no kind of credentials", remedy)
+    if options.get("fence") is None:
+        raise HandlerSettingsError(handler, "fence", "is missing", f"write {FENCE_ADVICE}")
     read = read_options(handler, options, S3Options)
     reject_empty_secret(handler, options, "tls_authority")
     if read.ambient_credentials == "google":
@@ -176,10 +180,7 @@ def _check_endpoint(handler: str, options: S3Options) -> None:
     parts = split_url(handler, "endpoint_url", options.endpoint_url, remedy)
     if parts.username is not None or parts.path not in ("", "/") or parts.query or parts.fragment:
         raise HandlerSettingsError(handler, "endpoint_url", "contains more than a host and a port", remedy)
-    is_plaintext_without_consent = parts.scheme == "http" and not options.insecure_plaintext
-    if is_plaintext_without_consent and not is_loopback(parts.hostname or ""):
-        problem = "connects to another machine without TLS"
-        raise HandlerSettingsError(handler, "endpoint_url", problem, "write https://, or insecure_plaintext = true")
+    require_tls_off_loopback(handler, "endpoint_url", options.endpoint_url, is_waived=options.insecure_plaintext)
 
 
 def _check_google_options(handler: str, options: S3Options) -> None:

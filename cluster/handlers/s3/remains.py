@@ -24,7 +24,7 @@ LOOK_S_MAX = 2.0
 VERSIONS_LISTED_MAX = 100
 """How many versions one request lists, to find one that is no delete marker."""
 
-VERSIONS_REMAIN = 'old versions remain in the bucket, because only `erase` and fence = "version" delete them'
+VERSIONS_REMAIN = "old versions remain in the bucket, and `erase` deletes them"
 
 _Listing = Callable[[str, str, int], Awaitable[tuple[list[ObjectVersion], bool]]]
 

@@ -1,4 +1,4 @@
-"""A program that creates the example's bucket, with the versioning that `fence = "version"` needs."""
+"""A program that creates the example's bucket, with versioning, so that a deletion can be undone."""
 
 import boto3
 from botocore.config import Config

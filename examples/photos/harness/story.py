@@ -85,6 +85,7 @@ def delete(photo: int) -> None:
     require("the undo window holds the deleted photo", objects() == {key})
     wait_until("the bucket is empty", lambda: not objects())
     require("the table is empty", not app.sql("SELECT FROM photos"))
+    require("the old version stays", "Versions" in app.s3.list_object_versions(Bucket="media", Prefix=key))
     say("delete", "A plain DELETE removed the row, and its object followed. The bucket is empty.")
 
 
@@ -95,8 +96,8 @@ def key_of(photo_id: int) -> str:
 
 
 def objects() -> set[str]:
-    """Return the keys in the bucket, including those of which only an old version is left."""
-    return {each["Key"] for each in app.s3.list_object_versions(Bucket="media").get("Versions", [])}
+    """Return the keys in the bucket, without those of which only an old version is left."""
+    return {each["Key"] for each in app.s3.list_objects_v2(Bucket="media").get("Contents", [])}
 
 
 def read(key: str) -> bytes:

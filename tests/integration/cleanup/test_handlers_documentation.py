@@ -76,6 +76,15 @@ def test_documented_configs_and_cleanups_are_valid(page: Path) -> None:
     assert not cleanups
 
 
+def test_i21_no_page_or_example_recommends_the_fence_that_destroys_versions() -> None:
+    folders = ("docs", "examples", "deploy")
+    files = [ROOT / "README.md", *(each for name in folders for each in (ROOT / name).rglob("*"))]
+    texts = [each for each in files if each.suffix in {".md", ".toml", ".yaml", ".yml", ".py", ".js"}]
+    own = [each for each in texts if "node_modules" not in each.parts]
+    assert ROOT / "examples/photos/handlers.toml" in own
+    assert [each for each in own if re.search(r"""fence\W{1,6}version["']""", each.read_text("utf-8"))] == []
+
+
 def table_rows(page: str, first_column: str) -> dict[str, str]:
     """The second column of each row, by name, of the page's tables that begin with this column."""
     tables = re.findall(rf"(?m)^\| {first_column} \|.*\n((?:\|.*\n)+)", (ROOT / "docs" / page).read_text("utf-8"))

@@ -50,7 +50,7 @@ async def test_i5_google_store_disables_amazon_fences(fence):
     async with google.served() as bucket, bucket.handler(fence) as handler:
         await asyncio.gather(attempt(handler), return_exceptions=True)
         assert "tmp/42" in google.objects
-        await assert_disabled(bucket, fence, 'fence = "gcs"')
+        await assert_disabled(bucket, fence, '"gcs" for Google')
 
 
 async def test_i5_gcs_fence_spares_identical_rewrite():

@@ -83,7 +83,7 @@ def test_key_outside_allowed_prefixes_is_refused(parameters: dict[str, str], pro
     ("changes", "expected"),
     [
         ({"fence": "hope"}, "fence: Invalid enum value"),
-        ({"fence": None}, "fence: "),
+        ({"fence": None}, 'fence: is missing; write "etag" for AWS'),
         ({"credentials": "none"}, "credentials: "),
         ({"credentials": None}, "credentials: are missing"),
         ({"ambient_credentials": True}, "or given together with"),
