@@ -308,8 +308,8 @@ def _report_and_write_import_file(
     doubts = guards.find_reasons_to_distrust_scan(comparison.inventory) if has_references else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "references from a pipe may be incomplete if its writer failed; write the command after --"
-    if problem := comparison.describe_uncertainty():
-        doubts[Doubt.UNVERIFIED] = problem
+    if problems := [each for each in (comparison.describe_uncertainty(), _describe_lost_keeps(comparison)) if each]:
+        doubts[Doubt.UNVERIFIED] = ". And ".join(problems)
     fields = report.build_report_fields(comparison.inventory) | {
         "doubts": {each.value: text for each, text in doubts.items()}
     }
@@ -333,10 +333,24 @@ def _report_and_write_import_file(
     _write_import_file(invocation, comparison, file)
 
 
+def _describe_lost_keeps(comparison: Comparison) -> str:
+    """Return why an unexplained thing may be permanent, or "" if none can be. In a place, the rows decide."""
+    keeps = comparison.keeps
+    if all(each.is_in_place for _, each in comparison.inventory.unexplained_things()):
+        return ""
+    danger = "so an unexplained thing may be permanent; check that your references list all that was kept"
+    if not keeps.keeps_remembered:
+        return f"the cluster remembers no keeps, {danger}"
+    if not keeps.keeps_since_ms:
+        return ""
+    since = format_local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
+    when = f"before {since}" if since else "long ago"
+    return f"the cluster may not remember what was kept {when}, {danger}"
+
+
 def _generate_scan_result_notes(comparison: Comparison, used: list[References]) -> Iterator[str]:
     """Yield notes and warnings that help the user to interpret the scan's result."""
     inventory = comparison.inventory
-    keeps = comparison.keeps
     if comparison.example is None:
         yield "Note: the scan found nothing; check the store's name and the prefix"
     elif origin := comparison.store.origin:
@@ -358,18 +372,6 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
         yield (
             f"Warning: the reference {absent!r} leads to nothing on this machine. If such paths are symbolic links on"
             " another machine, the scan cannot see which files they use; scan there, or list their targets"
-        )
-    if not keeps.keeps_remembered:
-        yield (
-            "Warning: the cluster remembers no keeps,"
-            " so the scan may report kept things as unexplained unless your references list them"
-        )
-    elif keeps.keeps_since_ms:
-        since = format_local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
-        when = f"before {since}" if since else "long ago"
-        yield (
-            f"Warning: the cluster may not remember what was kept {when},"
-            " so the scan may report those things as unexplained unless your references list them"
         )
 
 

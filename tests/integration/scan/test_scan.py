@@ -328,11 +328,16 @@ def test_import_file_fits_one_import(site, monkeypatch):
     assert len(Path("garbage").read_text().splitlines()) == 2
 
 
-def test_warns_when_cluster_remembers_no_keeps(site):
-    site.plant("a")
-    assert "keeps" not in site.scan("").stderr
+def test_i21_file_whose_keep_is_forgotten_is_not_written_for_import(site):
+    site.plant("report", "a", "b")
+    site.keep("report")
+    site.refer("a", "b")
+    assert "keeps" not in site.scan(IMPORTING).stderr
     site.run("namespace limits --keeps-mib-max 0 --yes")
-    assert "remembers no keeps" in site.scan("").stderr
+    assert "remembers no keeps" in site.scan(IMPORTING, exits=5).stderr
+    assert Path("garbage").read_text() == ""
+    site.scan(f"{IMPORTING} --allow unverified")
+    assert "report" in Path("garbage").read_text()
 
 
 # -- Whether targets are the scanned things ----------------------------------------------------------------------------
