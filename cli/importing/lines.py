@@ -23,7 +23,7 @@ from garbagetruck.base.reading import (
 )
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.listings.formats import Format, read_rows
+from garbagetruck.cli.listings.formats import Format, open_rows
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS, Pattern, Template
@@ -102,7 +102,10 @@ class Templates:
         """
         words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.placeholders}
         last = 0
-        for row in _warn_of_comments(read_rows(file, format=self.format, column=self.column)):
+        found, rows = open_rows(file, self.format, self.column)
+        if found is Format.CSV and not self.format:
+            rows = _reject_commented_rows(rows)
+        for row in _warn_of_comments(rows):
             _check_columns(row, words)
             is_column_guessed = not self.column and row.column and len(row.fields) > 1
             if not last and is_column_guessed:
@@ -114,6 +117,20 @@ class Templates:
             line = json.dumps({"resource": resource, "cleanup": cleanups})
             yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()
             last = row.line
+
+
+def _reject_commented_rows(rows: Iterator[Row]) -> Iterator[Row]:
+    """Pass a table's rows through, but raise `TextError` at one that looks like a comment.
+
+    A `#` before a row changes only its first cell, so the file that was to be left out would be deleted.
+    """
+    for row in rows:
+        if comment := row.find_comment():
+            raise TextError(
+                f"has {comment[:80]!r} in line {row.line}, which looks like a comment",
+                "remove that line, because a listing has no comments; or add --format csv to import it",
+            )
+        yield row
 
 
 def _warn_of_comments(rows: Iterator[Row]) -> Iterator[Row]:
@@ -218,11 +235,11 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
     )
     if b"\\u" in raw and SURROGATE.search(json.dumps(fields, ensure_ascii=False)):
         raise InvalidLine("is not valid Unicode; remove the lone surrogates")
-    return _copy_listed_grace_and_holds(line, fields) if is_listed else line
+    return _copy_listed_protections(line, fields) if is_listed else line
 
 
-def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine:
-    """Complete `line` from the `fields` that `resource list` or `resource get` printed, with its grace and holds."""
+def _copy_listed_protections(line: ImportLine, fields: Fields) -> ImportLine:
+    """Complete `line` from the `fields` that `resource list` or `resource get` printed, with what protects it."""
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
     try:
@@ -237,12 +254,22 @@ def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine
             holds.append(DOUBT_HOLD)
         return line._replace(
             cleanups=() if cleanup is None or fields.get("kept_by") else _parse_cleanups(cleanup),
+            ttl_ms=max(line.ttl_ms, _find_promised_ms(fields) - grace_ms),
             grace_ms=max(grace_ms, line.grace_ms or 0),
             holds=tuple((RENAMED_HOLDS.get(each["id"], each["id"]), each["reason"]) for each in holds),
             namespace=fields.get("namespace", ""),
         )
     except (KeyError, TypeError) as error:
         raise InvalidLine("steps, holds or grace_ms are malformed; copy them from `resource get -o json`") from error
+
+
+def _find_promised_ms(fields: Fields) -> int:
+    """Return for how long a timer or ticket, and the grace after it, were to keep a listed resource, or else 0."""
+    match fields.get("expected_end"):
+        case {"kind": "timer" | "ticket", "in_ms": int(in_ms)}:
+            return min(in_ms, DURATION_MS_MAX)
+        case _:
+            return 0
 
 
 def _parse_resource(value: object) -> str:

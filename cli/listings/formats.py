@@ -67,17 +67,16 @@ _ANY_MANGLED_NAME = re.compile("|".join(form for form, _, _ in _MANGLED_NAMES), 
 _PLAIN = re.compile(r"[\w./-]*")
 
 
-def read_rows(file: IO[bytes], *, format: Format | None = None, column: str | None = None) -> Iterator[Row]:  # noqa: A002  # the flag's name
-    """Yield each row of a listing that has a name, using bounded memory.
+def open_rows(
+    file: IO[bytes],
+    format: Format | None = None,  # noqa: A002  # the flag's name
+    column: str | None = None,
+) -> tuple[Format, Iterator[Row]]:
+    """Return a listing's format, detecting it if necessary, and an iterator over the rows that have a name.
 
-    `OSError` or `TextError` may be raised after some rows were yielded, so do not act on any row before the last is
-    read.
+    The iterator uses bounded memory. It may raise `OSError` or `TextError` after some rows, so do not act on any row
+    before the last is read.
     """
-    yield from open_rows(file, format, column)[1]
-
-
-def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tuple[Format, Iterator[Row]]:  # noqa: A002  # the flag's name
-    """Return a listing's format, detecting it if necessary, and an iterator over its rows (see `read_rows`)."""
     text = Text.from_file(file)
     found = Format(format) if format else _detect_format(text, column)
     if found is Format.NUL:

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings.formats import read_rows
+from garbagetruck.cli.listings.formats import open_rows
 from tests.programs import program
 from tests.support.applications import postgres_url
 
@@ -35,7 +35,7 @@ def psql():
 def read(psql, names, arguments, **flags):
     values = ", ".join(f"($${each}$$)" for each in names)
     create = f"create temporary table files as select * from (values {values}, (null)) as given (path)"
-    return [each.name for each in read_rows(io.BytesIO(psql("-c", create, *arguments)), **flags)]
+    return [each.name for each in open_rows(io.BytesIO(psql("-c", create, *arguments)), **flags)[1]]
 
 
 @pytest.mark.parametrize("arguments", [*EXACT, *OTHERS], ids=" ".join)

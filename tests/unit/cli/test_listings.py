@@ -17,7 +17,7 @@ from garbagetruck.base.reading import TextError
 from garbagetruck.cli.app import app
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import text
-from garbagetruck.cli.listings.formats import Format, read_rows
+from garbagetruck.cli.listings.formats import Format, open_rows
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.template import Template
 from garbagetruck.client import Cleanup, connect
@@ -29,7 +29,7 @@ TIME_S = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC).timestamp()
 
 
 def rows(content, **flags):
-    return list(read_rows(io.BytesIO(content.encode() if isinstance(content, str) else content), **flags))
+    return list(open_rows(io.BytesIO(content.encode() if isinstance(content, str) else content), **flags)[1])
 
 
 def names(content, **flags):
@@ -284,7 +284,7 @@ def test_manifest_needs_all_its_files_unchanged(tmp_path):
 
     def read():
         with manifest.open("rb") as file:
-            return [each[:4] for each in read_rows(file)]
+            return [each[:4] for each in open_rows(file)[1]]
 
     assert read() == [(line, name, None, TIME_S) for line, name in enumerate(NAMES, 1)]
     (data / "1.csv.gz").write_bytes(gzip.compress(b""))
@@ -306,7 +306,7 @@ def test_memory_does_not_grow_with_the_listing():
     file = io.BytesIO(gzip.compress((b"a" * 9_999 + b"\n") * 2_000, 1))
     tracemalloc.start()
     try:
-        assert sum(1 for _ in read_rows(file)) == 2_000
+        assert sum(1 for _ in open_rows(file)[1]) == 2_000
         assert tracemalloc.get_traced_memory()[1] < 5 << 20
     finally:
         tracemalloc.stop()
@@ -316,7 +316,7 @@ def test_memory_does_not_grow_with_the_listing():
 def test_endless_zeros_are_refused(monkeypatch, form):
     monkeypatch.setattr(text, "BLANK_BYTES_MAX", 1)
     with open("/dev/zero", "rb") as file, pytest.raises(TextError):  # noqa: PTH123  # a device
-        list(read_rows(file, format=form))
+        list(open_rows(file, format=form)[1])
 
 
 # -- templates ----------------------------------------------------------------------------------------------------

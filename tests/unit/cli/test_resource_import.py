@@ -333,6 +333,23 @@ async def test_i1_line_is_skipped_only_for_own_trial_lease(api, tmp_path, monkey
     assert sorted(each["resource"] for each in own if each["ttl_ms"] > 10_000) == list(before)
 
 
+async def test_i21_listed_resource_stays_as_long_as_its_timer_promised(api, tmp_path):
+    await output_of(api, "lease acquire report --ttl 20d --holder ann --cleanup file:path=report")
+    (tmp_path / "listed").write_text(json.dumps(await fields(api, "resource list")))
+    await output_of(api, f"resource import {tmp_path}/listed --holder me")
+    (trial,) = (await fields(api, "lease list --holder me"))["leases"]
+    assert round(trial["ttl_ms"] / 86_400_000) == 20
+
+
+async def test_i21_row_that_is_commented_out_is_not_imported(api, tmp_path):
+    (tmp_path / "rows").write_text("id,path\n7,old.jpg\n#8,needed.jpg\n")
+    importing = f"resource import {tmp_path}/rows --cleanup file:path={{path}}"
+    refused = await asyncio.to_thread(CliRunner().invoke, app, importing.split())
+    assert refused.exit_code == 1
+    assert "'#8' in line 3, which looks like a comment, so nothing was sent" in refused.stderr
+    assert (await fields(api, f"{importing} --format csv"))["imported"] == 2
+
+
 async def test_dot_slash_names_get_one_warning(api, tmp_path):
     (tmp_path / "lines").write_text(
         json.dumps(
