@@ -604,7 +604,7 @@ def _describe_active_lease(lease: LeaseSummary, clock_ms: int) -> str:
         left = _format_whole_seconds(lease.remaining_ms)
         return f"a {lease.kind}, set aside by the erasure; if that is cancelled, it protects for {left} more"
     if lease.kind == LeaseKind.TICKET:
-        return f"ends in {_format_whole_seconds(lease.remaining_ms)}, or when a take_over block completes"
+        return f"ends in {_format_whole_seconds(lease.remaining_ms)}, or when its receiver ends it"
     ends = f"ends in {_format_whole_seconds(lease.remaining_ms)} unless it is renewed"
     if lease.kind == LeaseKind.TIMER:
         return f"a timer, {ends}"

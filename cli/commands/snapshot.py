@@ -176,7 +176,7 @@ def save(
     PAGING,
     examples=[
         "garbagetruck snapshot list",
-        "garbagetruck snapshot list --from postgresql://truck@db/trucks --config n1.toml -o json",
+        "garbagetruck snapshot list --from postgresql://truck@localhost/trucks --config n1.toml -o json",
         "garbagetruck snapshot list --data-dir /var/lib/garbagetruck",
     ],
 )
@@ -209,7 +209,7 @@ def list_(
         "garbagetruck snapshot verify backup.snap",
         "garbagetruck snapshot verify",
         "garbagetruck snapshot verify 5f0c1d7e9a2b4c6d8e0f1a2b3c4d5e6f",
-        "garbagetruck snapshot verify --from postgresql://truck@db/trucks --config n1.toml",
+        "garbagetruck snapshot verify --from postgresql://truck@localhost/trucks --config n1.toml",
         "garbagetruck snapshot verify --data-dir /var/lib/garbagetruck -o json",
     ],
 )
@@ -255,7 +255,7 @@ def verify(
     app,
     "migrate",
     common=LOCAL,
-    examples=["garbagetruck snapshot migrate --from postgresql://garbagetruck_owner@db/trucks --config n1.toml"],
+    examples=["garbagetruck snapshot migrate --from postgresql://owner@localhost/trucks --config n1.toml"],
 )
 def migrate(
     invocation: Invocation,
@@ -513,8 +513,8 @@ OldClusterIsDead = Annotated[
     common=LOCAL,
     examples=[
         "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir /var/lib/garbagetruck-2",
-        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --config n1.toml --yes -o json",
-        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00 --config n1.toml",
+        "garbagetruck snapshot restore --from postgresql://truck@localhost/trucks --config n1.toml --yes -o json",
+        "garbagetruck snapshot restore --from /mnt/backup --at 2026-03-01T12:30:00+00:00 --config n1.toml",
         "garbagetruck snapshot restore --from /mnt/n3 --config n1.toml --incarnation 4 --yes -o json",
     ],
 )
