@@ -24,7 +24,7 @@ CLOCK_CHECK_S_MAX = 1.0
 NOT_RENEWED = "its TTL ran out before a renewal was acknowledged"
 NO_HEARTBEAT = (
     f"{NOT_RENEWED}: the cluster was out of reach, this process was paused, or a native call kept Python's GIL "
-    "(use resume=True, make such a call in another process, or choose a TTL twice as long as that call)"
+    "(leave out resume=False, make such a call in another process, or choose a TTL twice as long as that call)"
 )
 
 
@@ -133,7 +133,7 @@ class Lost:
     def is_set(self) -> bool:
         """Return True if the lease or session is lost.
 
-        A deadline that has passed counts as a loss, except in a session with `resume=True`.
+        In a session, a deadline that has passed counts as a loss only with `resume=False`.
         """
         if self._deadline.is_final and self._deadline.remaining_ns == 0:
             self.set(self._overdue)
@@ -350,8 +350,8 @@ class Lease(HeldLease):
     def in_doubt(self) -> bool:
         """True if the lease is past its deadline, and the cluster has not yet reported whether it is still valid.
 
-        This happens only in a session with `resume=True`, and in the `with` blocks of `temp_file` and related
-        functions.
+        This happens only in the `with` blocks of `temp_file` and related functions, and in a session that does not have
+        `resume=False`.
         """
         return self.lost.is_in_doubt
 

@@ -65,7 +65,7 @@ class SyncLost(SyncWrapper[Lost]):
     def is_set(self) -> bool:
         """Return True if the lease or session is lost.
 
-        A deadline that has passed counts as a loss, except in a session with `resume=True`.
+        In a session, a deadline that has passed counts as a loss only with `resume=False`.
         """
         return self.wrapped.is_set()
 
@@ -106,7 +106,7 @@ class SyncLease(HeldLease):
     def in_doubt(self) -> bool:
         """True if the lease is past its deadline, and the cluster has not yet reported whether it still holds.
 
-        This happens only in a session with `resume=True`.
+        This happens only in a session, and never with `resume=False`.
         """
         return self.wrapped.in_doubt
 
@@ -336,7 +336,7 @@ class SyncSession(SyncWrapper[Session]):
                 LeaseLost: On leaving, if the lease was lost. The errors of `release` are possible, too.
 
             Example:
-                with garbagetruck.connect_sync() as truck, truck.session(resume=True) as session:
+                with garbagetruck.connect_sync() as truck, truck.session() as session:
                     with session.lease("invoices/1", cleanup="file:path=1.pdf", keep_resource=True):
                         ...  # write 1.pdf, which is deleted if this raises
             """
@@ -382,7 +382,7 @@ class SyncSession(SyncWrapper[Session]):
 
     @property
     def in_doubt(self) -> bool:
-        """True if a session with `resume=True` is past its deadline, and the cluster has not yet reported its state."""
+        """True if the session is past its deadline, and the cluster has not yet reported its state."""
         return self.wrapped.in_doubt
 
     @property
@@ -497,7 +497,7 @@ class SyncTruck(SyncWrapper[Truck]):
                     truck.renew(lease.id)
             """
 
-        def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> SyncSessionContext:
+        def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = True) -> SyncSessionContext:
             """Create a session, which renews any number of leases with one background heartbeat.
 
             Open the session in a `with` statement. Leaving that block closes the session and releases its leases.
@@ -505,10 +505,9 @@ class SyncTruck(SyncWrapper[Truck]):
             Args:
                 holder: The name under which the leases are held. The default is `user@host`, or a name that your grant
                     allows.
-                ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s". Without
-                    `resume`, the leases are lost if no heartbeat succeeds for this long.
-                resume: Whether the session survives outages, as a service's session should. Its leases are then lost
-                    only if the cluster reports that they have ended. `Truck.session` has the details.
+                ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s".
+                resume: Whether the session survives outages. Its leases are then lost only if the cluster reports that
+                    they have ended. `Truck.session` has the details.
 
             Returns:
                 The session, not yet open.
@@ -520,7 +519,7 @@ class SyncTruck(SyncWrapper[Truck]):
                 Unavailable: On entering, if the cluster cannot be reached.
 
             Example:
-                with garbagetruck.connect_sync() as truck, truck.session(ttl="30s", resume=True) as session:
+                with garbagetruck.connect_sync() as truck, truck.session(ttl="30s") as session:
                     with session.lease("uploads/42", cleanup="file:path=42.jpg"):
                         ...  # 42.jpg is protected until this block ends
             """
@@ -736,11 +735,12 @@ def connect_sync(
     *,
     namespace: str = "",
     timeout: Duration = TIMEOUT_S_DEFAULT,
-    prefer_leader: bool = True,
+    prefer_leader: bool | None = None,
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
     fail_fast: bool | None = None,
+    insecure_plaintext: bool | None = None,
 ) -> SyncTruck:
     """Create a synchronous client for a cluster. For asyncio, use `connect`.
 
@@ -750,27 +750,29 @@ def connect_sync(
     Args:
         endpoints: The nodes' addresses, as `"host:port,host:port"` or as a list. The default is GARBAGETRUCK_ENDPOINTS,
             or else the nodes of `garbagetruck up`.
-        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE if you pass no `endpoints`,
-            or else "default".
+        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE, or else "default".
         timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
         prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
-            a follower. Turn it off to spread many programs over all nodes. GARBAGETRUCK_PREFER_LEADER=0 turns it
-            off, too.
+            a follower. Turn it off to spread many programs over all nodes. The default is
+            GARBAGETRUCK_PREFER_LEADER, or else on.
         world: A replacement for the client's clock and randomness, for simulations.
         token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
             GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
             one.
-        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. The default
-            comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
+        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. What you
+            leave out comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
         fail_fast: Whether new blocks, sessions and acquires raise `Unavailable` immediately while the cluster is known
             to be down. That is from when a call has waited the whole `timeout` in vain until the cluster responds
             again. Turn it on in a web server. The default is GARBAGETRUCK_FAIL_FAST, or else off.
+        insecure_plaintext: Whether the token may be sent to another machine without TLS, as in a service mesh that
+            encrypts all traffic. The default is GARBAGETRUCK_INSECURE_PLAINTEXT, or else off.
 
     Returns:
         The client, not yet open.
 
     Raises:
-        ValueError: An endpoint or a token string is malformed, or a TLS file is unusable.
+        ValueError: An endpoint or a token string is malformed, a TLS file is unusable, or the token would leave this
+            machine without TLS.
 
     Example:
         with garbagetruck.connect_sync() as truck:
@@ -786,5 +788,6 @@ def connect_sync(
         token=token,
         tls=tls,
         fail_fast=fail_fast,
+        insecure_plaintext=insecure_plaintext,
     )
     return SyncTruck(Portal(), truck)

@@ -32,7 +32,7 @@ from garbagetruck.client.connection.connection import (
     incarnation_from_response,
 )
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
-from garbagetruck.client.connection.endpoints import parse_endpoints
+from garbagetruck.client.connection.endpoints import parse_endpoints, refuse_exposed_token
 from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, resolve_fail_fast_setting
 from garbagetruck.client.erasing.calls import Erasing
 from garbagetruck.client.erasing.things import Erasable
@@ -144,7 +144,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         other.keeps = self.keeps
         return other
 
-    def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> Session:
+    def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = True) -> Session:
         """Create a session, which renews any number of leases with one background heartbeat.
 
         Open the session with `async with`. Leaving that block closes the session and releases its leases.
@@ -152,13 +152,13 @@ class Truck(Leases, TemporaryCalls, Openable):
         Args:
             holder: The name under which the leases are held. The default is `user@host`, or a name that your grant
                 allows.
-            ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s". Without
-                `resume`, the leases are lost if no heartbeat succeeds for this long.
-            resume: Whether the session survives outages, as a service's session should. If no heartbeat succeeds for
-                `ttl`, the leases are only `in_doubt`, and are lost only if the cluster reports that they have ended.
-                The cluster also waits for a silent program (by default for an hour), such as one whose native call
-                holds the GIL. If the session expires anyway, the client leases again each resource whose cleanup has
-                not begun. A program that is cut off for longer can lose a resource while its lease is still `in_doubt`.
+            ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s".
+            resume: Whether the session survives outages. If no heartbeat succeeds for `ttl`, the leases are only
+                `in_doubt`, and are lost only if the cluster reports that they have ended. The cluster also waits for a
+                silent program (by default for an hour), such as one whose native call holds the GIL. If the session
+                expires anyway, the client leases again each resource whose cleanup has not begun. A program that is cut
+                off for longer can lose a resource while its lease is still `in_doubt`. With False, the leases are lost
+                after `ttl` without a heartbeat, which is before the cluster can delete anything.
 
         Returns:
             The session, not yet open.
@@ -170,7 +170,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             Unavailable: On entering, if the cluster cannot be reached.
 
         Example:
-            async with garbagetruck.connect() as truck, truck.session(ttl="30s", resume=True) as session:
+            async with garbagetruck.connect() as truck, truck.session(ttl="30s") as session:
                 async with session.lease("uploads/42", cleanup="file:path=42.jpg"):
                     ...  # 42.jpg is protected until this block ends
         """
@@ -528,11 +528,12 @@ def connect(
     *,
     namespace: str = "",
     timeout: Duration = TIMEOUT_S_DEFAULT,
-    prefer_leader: bool = True,
+    prefer_leader: bool | None = None,
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
     fail_fast: bool | None = None,
+    insecure_plaintext: bool | None = None,
 ) -> Truck:
     """Create an asyncio client for a cluster. For synchronous code, use `connect_sync`.
 
@@ -542,27 +543,29 @@ def connect(
     Args:
         endpoints: The nodes' addresses, as `"host:port,host:port"` or as a list. The default is GARBAGETRUCK_ENDPOINTS,
             or else the nodes of `garbagetruck up`.
-        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE if you pass no `endpoints`,
-            or else "default".
+        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE, or else "default".
         timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
         prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
-            a follower. Turn it off to spread many programs over all nodes. GARBAGETRUCK_PREFER_LEADER=0 turns it
-            off, too.
+            a follower. Turn it off to spread many programs over all nodes. The default is
+            GARBAGETRUCK_PREFER_LEADER, or else on.
         world: A replacement for the client's clock and randomness, for simulations.
         token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
             GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
             one.
-        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. The default
-            comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
+        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. What you
+            leave out comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
         fail_fast: Whether new blocks, sessions and acquires raise `Unavailable` immediately while the cluster is known
             to be down. That is from when a call has waited the whole `timeout` in vain until the cluster responds
             again. Turn it on in a web server. The default is GARBAGETRUCK_FAIL_FAST, or else off.
+        insecure_plaintext: Whether the token may be sent to another machine without TLS, as in a service mesh that
+            encrypts all traffic. The default is GARBAGETRUCK_INSECURE_PLAINTEXT, or else off.
 
     Returns:
         The client, not yet open.
 
     Raises:
-        ValueError: An endpoint or a token string is malformed, or a TLS file is unusable.
+        ValueError: An endpoint or a token string is malformed, a TLS file is unusable, or the token would leave this
+            machine without TLS.
 
     Example:
         async with garbagetruck.connect() as truck:
@@ -575,12 +578,17 @@ def connect(
             endpoints = redirects[0]()
             token = ""
             tls = False
-        namespace = namespace or read_variable("GARBAGETRUCK_NAMESPACE")
+    namespace = namespace or read_variable("GARBAGETRUCK_NAMESPACE")
     credentials = Credentials(token=token, tls=tls)
     addresses = parse_endpoints(endpoints)
+    if insecure_plaintext is None:
+        insecure_plaintext = read_flag("GARBAGETRUCK_INSECURE_PLAINTEXT", default=False)
+    if not insecure_plaintext:
+        refuse_exposed_token(addresses, credentials)
     timeout_s = to_seconds(timeout, "timeout")
     fail_fast = resolve_fail_fast_setting(fail_fast)
-    prefer_leader = prefer_leader and read_flag("GARBAGETRUCK_PREFER_LEADER", default=True)
+    if prefer_leader is None:
+        prefer_leader = read_flag("GARBAGETRUCK_PREFER_LEADER", default=True)
     world = world or real_world()
     if world.own_thread:
         outage = get_shared_outage_tracker((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)

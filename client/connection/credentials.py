@@ -32,12 +32,15 @@ logger = get_client_logger("credentials")
 class Tls:
     """The PEM files with which the client connects to a node's TLS port.
 
+    What you leave out comes from GARBAGETRUCK_TLS_AUTHORITY, or from GARBAGETRUCK_TLS_CERTIFICATE and
+    GARBAGETRUCK_TLS_KEY. Pass "" to ignore a variable.
+
     Raises:
         ValueError: Only one of `certificate` and `key` is given, or a file's content is given instead of its path.
     """
 
     authority: str | os.PathLike[str] | None = None
-    """The path of the CA certificate that signed the nodes' certificates. None uses the system's CAs."""
+    """The path of the CA certificate that signed the nodes' certificates. Without one, the system's CAs count."""
     certificate: str | os.PathLike[str] | None = None
     """The path of the client certificate, for a port that requires mutual TLS."""
     key: str | os.PathLike[str] | None = None
@@ -61,19 +64,13 @@ class Credentials:
         if token is None:
             file = read_variable("GARBAGETRUCK_TOKEN_FILE")
             token = Path(file) if file else os.environ.get("GARBAGETRUCK_TOKEN", "")
-        if tls is None:
-            files = [read_variable(f"GARBAGETRUCK_TLS_{name}") or None for name in ("AUTHORITY", "CERTIFICATE", "KEY")]
-            tls = Tls(*files) if any(files) else False
-        if not isinstance(tls, Tls | bool):
-            raise TypeError('tls: write True, or garbagetruck.Tls(authority="authority.pem")')
-        if tls is True:
-            tls = Tls()
+        tls_files = _complete_from_variables(tls)
         # The paths are made absolute, because the program may change its working directory.
         self._token = token if isinstance(token, str) else Path(token).absolute()
         self._files: dict[str, Path] | None = None
-        if tls:
-            authority = tls.authority or ssl.get_default_verify_paths().cafile
-            given = {"authority": authority, "certificate": tls.certificate, "key": tls.key}
+        if tls_files:
+            authority = tls_files.authority or ssl.get_default_verify_paths().cafile
+            given = {"authority": authority, "certificate": tls_files.certificate, "key": tls_files.key}
             self._files = {name: Path(path).absolute() for name, path in given.items() if path}
         self._pem: dict[str, bytes] = {}
         self._problems: list[str] = []
@@ -176,6 +173,24 @@ class Credentials:
                 "both must be in PEM format, without a passphrase"
             ) from error
         self._pem = pem
+
+
+def _complete_from_variables(tls: Tls | bool | None) -> Tls | None:
+    """Return the TLS files, with those that `tls` leaves out taken from their variables, or None if TLS is off."""
+    if not isinstance(tls, Tls | bool | None):
+        raise TypeError('tls: write True, or garbagetruck.Tls(authority="authority.pem")')
+    if tls is False:
+        return None
+    given = Tls(authority="") if tls is True else tls or Tls()
+    authority, certificate, key = given.authority, given.certificate, given.key
+    if authority is None:
+        authority = read_variable("GARBAGETRUCK_TLS_AUTHORITY")
+    if certificate is None and key is None:
+        certificate = read_variable("GARBAGETRUCK_TLS_CERTIFICATE")
+        key = read_variable("GARBAGETRUCK_TLS_KEY")
+    if tls is None and not (authority or certificate or key):
+        return None
+    return Tls(authority, certificate, key)
 
 
 def _read_file[Content](what: str, read: Callable[[Path], Content], path: Path) -> Content:

@@ -7,12 +7,11 @@ may lead to another host by now. This module does not classify failures.
 
 import itertools
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
+from garbagetruck.base.addresses import PORT_MAX, AddressError, is_loopback, split_address
 from garbagetruck.base.forking import grpc, use_small_thread_stacks
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
@@ -155,6 +154,22 @@ def is_endpoint(address: str) -> bool:
     return "/" not in host  # gRPC would interpret a URL's scheme as the name of a resolver.
 
 
+def refuse_exposed_token(addresses: Sequence[str], credentials: Credentials) -> None:
+    """Raise `ValueError` if the token would leave this machine without TLS.
+
+    Every name but `localhost` counts as another machine, because it may resolve differently at the next connection.
+    Checking the given addresses is enough: without TLS, a client that has a token adds no others, and it reaches
+    loopback without a proxy.
+    """
+    if credentials.has_token and not credentials.uses_tls:
+        for address in addresses:
+            if not _is_loopback(address):
+                raise ValueError(
+                    f"token: would be sent to {address} without TLS; use the node's TLS port and set"
+                    " GARBAGETRUCK_TLS_AUTHORITY, or set GARBAGETRUCK_INSECURE_PLAINTEXT=1 if the network is encrypted"
+                )
+
+
 class Endpoints:
     """The endpoints of all known nodes, one of which is current. Use it only on the event loop that opened it."""
 
@@ -181,12 +196,6 @@ class Endpoints:
         assert not self._endpoints, "opened twice"
         with use_small_thread_stacks():
             self._endpoints += map(self.create_endpoint, self._addresses)
-        if (
-            self._credentials.has_token
-            and not self._credentials.uses_tls
-            and not all(map(_is_loopback, self._addresses))
-        ):
-            logger.warning("the token travels unencrypted; use TLS and the nodes' TLS ports")
         if self._credentials.token_problem:
             logger.warning("%s; until that is fixed, calls are sent without a token", self._credentials.token_problem)
         # A random start spreads clients over the nodes.
@@ -419,4 +428,5 @@ class Endpoints:
 
 
 def _is_loopback(address: str) -> bool:
-    return re.fullmatch(r"(localhost|\[::1\]|127\.[0-9.]+):[0-9]+", address) is not None
+    host, _ = split_address(address)
+    return is_loopback(host.lower())

@@ -83,7 +83,7 @@ class Registration:
         self._state = state
         self.holder = holder
         self.ticket = ""
-        """The ticket that was most recently passed to `use` or `take_over` in this session, or "".
+        """The ticket that was most recently passed to `use` in this session, or "".
 
         It is sent when a session is opened. While the ticket is valid, the cluster opens the session despite quotas and
         alarms.

@@ -66,7 +66,7 @@ class Session(Openable):
     its leases. If the program dies instead, the leases expire and their resources are cleaned.
 
     Example:
-        async with truck.session(ttl="10s", resume=True) as session:
+        async with truck.session(ttl="10s") as session:
             async with session.lease("uploads/42", cleanup="file:path=42.jpg"):
                 await resize("42.jpg")
 
@@ -75,7 +75,7 @@ class Session(Openable):
             as `Sessions.open`.
     """
 
-    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resume: bool = False) -> None:
+    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resume: bool) -> None:
         self._caller = caller
         self._leases = leases
         self._state = SessionState(caller.world.boottime_ns, ttl=ttl, resumes=resume)
@@ -119,7 +119,7 @@ class Session(Openable):
     def in_doubt(self) -> bool:
         """True if the session's deadline has passed, and the cluster has not yet confirmed whether it is alive.
 
-        This can be True only for a session that was opened with `resume`. Any other session is lost at its deadline.
+        A session with `resume=False` is lost at its deadline instead.
         """
         return self._state.lost.is_in_doubt
 

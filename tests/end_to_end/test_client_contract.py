@@ -278,7 +278,7 @@ async def test_i9_session_reacquires_leases_after_restore(driver, node):
     """A scripted node, because a real restore cannot be told what to lose."""
     cluster = Cluster(ttl_ms=HOUR_MS)
     cluster.serve(node)
-    await driver("open", HOUR_MS)
+    await driver("open", HOUR_MS, resume=False)
     before = await driver("acquire", "held", cleanup={"handler": "file", "path": "held"}, unkeep=True)
     for name in ("cleaned", "released"):
         await driver("acquire", name)
@@ -296,7 +296,7 @@ async def test_i9_session_reacquires_leases_after_restore(driver, node):
 @pytest.mark.long
 @ONLY_NODE
 async def test_i1_session_survives_blocking_not_close(client, closed):
-    session = await client("open", 4_000)
+    session = await client("open", 4_000, resume=False)
     await client("acquire", "a")
     await client("acquire", "lone", ttlMs=1_000)
     assert not (await client("block", 5_000))["lost"]
@@ -315,7 +315,7 @@ async def test_i12_refused_heartbeat_retries_until_ttl(driver, closed, tmp_path)
     file, before = tmp_path / "token", refusals()
     file.write_text(f"{TOKEN}\n")
     await driver("connect", closed.api_tls, tokenFile=file, tls=closed.tls, **PATIENT)
-    await driver("open", 9_000)
+    await driver("open", 9_000, resume=False)
     file.write_text(new_token())
     await eventually(lambda: refusals() > before + 1)
     file.write_text(TOKEN)
@@ -449,7 +449,7 @@ async def test_i15_close_waits_for_pending_keep(driver, wire, closed):
 @pytest.mark.long
 async def test_i15_outage_protects_only_open_block(client, closed):
     running, dropped, late = names(3)
-    session = await client("open", 4_000)
+    session = await client("open", 4_000, resume=False)
     await client.enter(running, cleanup=file_cleanup(closed, running), keepResource=True)
     await client("acquire", dropped, cleanup=file_cleanup(closed, dropped))
     os.kill(closed.pid, signal.SIGSTOP)

@@ -1,6 +1,7 @@
 """I15 with real processes: whatever happens to the cluster, no file of a running block is deleted.
 
-Each test runs programs of both clients at once, with and without `resume`. Two more are killed during the fault.
+Each test runs programs of both clients at once, by default and *strict* (`resume=False`).
+Two more are killed during the fault.
 """
 
 import asyncio
@@ -114,15 +115,15 @@ class Programs:
 
         programs = cls(cluster)
         async with AsyncExitStack() as stack:
-            for language, mode in product(("python", "node"), ("default", "resume")):
+            for language, mode in product(("python", "node"), ("strict", "default")):
                 programs.survivors[f"{language}-{mode}"] = await start(language)
-            for language, mode in ("python", "resume"), ("node", "default"):
+            for language, mode in ("python", "default"), ("node", "strict"):
                 programs.victims[f"killed-{language}-{mode}"] = await start(language)
             everybody = programs.survivors | programs.victims
             options |= {"timeoutMs": 30_000}
             await asyncio.gather(*(driver("connect", endpoints, **options) for driver in everybody.values()))
             for name, driver in everybody.items():
-                await driver("open", TTL_MS, **({"resume": True} if name.endswith("resume") else {}))
+                await driver("open", TTL_MS, **({} if name.endswith("default") else {"resume": False}))
                 await driver.enter(name, cleanup=programs.written(name), keepResource=True)
             yield programs
 
@@ -151,7 +152,7 @@ class Programs:
     async def finish(self):
         """Complete every block, and go on working where it was not lost. Returns the programs that lost theirs."""
         lost = await self.shown("lost")
-        assert not any(name.endswith("resume") for name in lost)
+        assert not any(name.endswith("default") for name in lost)
         for name, driver in self.survivors.items():
             if name in lost:
                 with pytest.raises(Failed, match=r"^lost"):
@@ -166,7 +167,7 @@ class Programs:
 
 async def test_i15_files_survive_outage_of_two_ttls(cluster, command_of):
     async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
-        resuming = {name: driver for name, driver in programs.survivors.items() if name.endswith("resume")}
+        resuming = {name: driver for name, driver in programs.survivors.items() if name.endswith("default")}
         for name, driver in resuming.items():
             await driver.enter(f"meanwhile-{name}", cleanup=programs.written(f"meanwhile-{name}"), keepResource=True)
         await cluster.kill(cluster.ids)
@@ -184,7 +185,7 @@ async def test_i15_files_survive_outage_of_two_ttls(cluster, command_of):
             assert await driver("outcome", f"meanwhile-{name}") == "completed"
             assert (await driver.job(f"meanwhile-{name}", existing=True))["kept"]
             (cluster.files / f"meanwhile-{name}").unlink()
-        assert await programs.finish() == {"python-default", "node-default"}
+        assert await programs.finish() == {"python-strict", "node-strict"}
 
 
 async def restart_in_turn(cluster, programs):
@@ -246,7 +247,7 @@ async def test_i15_files_survive_certificate_expiry(tmp_path, command_of):
             await programs.kill_victims()
             held, programs.victims = set(programs.victims), {}  # they look like holders that gave up connecting
             await asyncio.sleep(2 * TTL_MS / 1_000)  # the length of the outage
-            assert await programs.shown("inDoubt") == {"python-resume", "node-resume"}
+            assert await programs.shown("inDoubt") == {"python-default", "node-default"}
             issuing.renew(tls, "api-localhost", now=now, days=1)
 
             async def have_reconnected():
@@ -256,4 +257,4 @@ async def test_i15_files_survive_certificate_expiry(tmp_path, command_of):
             await programs.until_only_survivors_have_files(*held)
             for name in held:
                 (cluster.files / name).unlink()
-            assert await programs.finish() == {"python-default", "node-default"}
+            assert await programs.finish() == {"python-strict", "node-strict"}

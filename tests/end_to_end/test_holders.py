@@ -47,7 +47,7 @@ def test_session_loss_error_explains_gil(shared):
     with (
         garbagetruck.connect_sync(shared.endpoints, timeout=30.0, world=world) as truck,
         pytest.raises(garbagetruck.SessionLost, match=r"GIL.*another process"),
-        truck.session(holder="native", ttl=60.0),
+        truck.session(holder="native", ttl=60.0, resume=False),
     ):
         clock.advance(61.0)
 

@@ -88,8 +88,8 @@ def test_advance_ends_the_ticket_of_a_client_that_fails_fast(cluster, monkeypatc
     assert not file.path.exists()
 
 
-def test_resuming_session_outlasts_an_outage(cluster, truck):
-    with truck.session(resume=True) as session, session.lease("a", cleanup="blobs:path=a") as held:
+def test_i21_default_session_outlasts_an_outage(cluster, truck):
+    with truck.session() as session, session.lease("a", cleanup="blobs:path=a") as held:
         with cluster.unavailable():
             cluster.advance("1h")
             assert held.in_doubt
@@ -98,8 +98,8 @@ def test_resuming_session_outlasts_an_outage(cluster, truck):
         assert cluster.cleaned == []
 
 
-def test_plain_session_is_lost_in_a_long_outage(cluster, truck):
-    session = truck.session().open()
+def test_session_without_resume_is_lost_in_a_long_outage(cluster, truck):
+    session = truck.session(resume=False).open()
     held = session.acquire("a", cleanup="blobs:path=a")
     with cluster.unavailable():
         cluster.advance("1h")

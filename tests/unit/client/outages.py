@@ -26,8 +26,8 @@ class Scene:
         self.api, self.truck, self.clock = api, truck, clock
         self.gateway, self.machine = api.gateway, api.gateway.machine
 
-    def session(self, **more):
-        return self.truck.session(holder="resizer-7", ttl=TTL_S, **more)
+    def session(self, *, resume=False):
+        return self.truck.session(holder="resizer-7", ttl=TTL_S, resume=resume)
 
     def pass_in_cluster(self, seconds):
         self.gateway.apply(at_ms=self.gateway.clock_ms + round(seconds * 1_000))

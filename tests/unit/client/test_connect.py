@@ -2,18 +2,30 @@
 
 import asyncio
 import datetime as dt
+import re
 import socket
 import time
 import traceback
 from copy import copy
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
-from garbagetruck import Cleanup, DeadlineExceeded, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
+from garbagetruck import (
+    Cleanup,
+    DeadlineExceeded,
+    InvalidArgument,
+    Tls,
+    Unauthenticated,
+    Unavailable,
+    connect,
+    connect_sync,
+)
 from garbagetruck.base.hosts import get_holder_hostname
 from garbagetruck.client.connection.connection import Connection
+from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.failures import build_not_sent_error
 from garbagetruck.client.world import boottime_ns, real_world
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
@@ -137,6 +149,81 @@ def test_bad_credentials_are_refused_without_echo(options, closed_port):
     assert TOKEN not in "".join(traceback.format_exception(raised.value))
 
 
+async def test_i21_endpoints_leave_the_other_variables_in_force(node, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "datasets")
+    node.answer("Acquire", acquired())
+    for options, expected in (({}, "datasets"), ({"namespace": "media"}, "media")):
+        async with connect(node.address, **options) as truck:
+            await truck.acquire("a", holder="h", ttl=30)
+        assert node.requests("Acquire")[-1].namespace == expected
+
+
+@pytest.mark.parametrize(("variable", "argument"), [("0", True), ("1", False)])
+async def test_prefer_leader_overrides_its_variable(three, clock, monkeypatch, variable, argument):
+    monkeypatch.setenv("GARBAGETRUCK_PREFER_LEADER", variable)
+    for number, node in enumerate(three):
+        node.trailing = (("garbagetruck-leader", three[2].address),)
+        node.answer("Release", lease_pb2.ReleaseResponse(header={"node_id": f"n{number}", "leader_id": "n2"}))
+    async with truck_of(three, clock, prefer_leader=argument) as truck:
+        for _ in range(2):
+            await truck.release("a")
+    assert bool(three[2].calls) is argument
+
+
+def test_i21_token_overrides_both_of_its_variables(monkeypatch, tmp_path):
+    (tmp_path / "token").write_text("gtk_file")
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", "gtk_variable")
+    sent = [dict(Credentials(token=each, tls=None).metadata).get("authorization") for each in (None, TOKEN, "")]
+    assert sent == ["Bearer gtk_file", f"Bearer {TOKEN}", None]
+
+
+@pytest.mark.parametrize(
+    ("tls", "files"),
+    [
+        (None, ["/AUTHORITY", "/CERTIFICATE", "/KEY"]),
+        (Tls("/a"), ["/a", "/CERTIFICATE", "/KEY"]),
+        (Tls(certificate="/c", key="/k"), ["/AUTHORITY", "/c", "/k"]),
+        (Tls("/a", "", ""), ["/a"]),
+        (True, ["/system", "/CERTIFICATE", "/KEY"]),
+        (False, []),
+    ],
+)
+def test_i21_each_tls_file_overrides_only_its_own_variable(monkeypatch, tls, files):
+    for name in ("AUTHORITY", "CERTIFICATE", "KEY"):
+        monkeypatch.setenv(f"GARBAGETRUCK_TLS_{name}", f"/{name}")
+    monkeypatch.setattr("ssl.get_default_verify_paths", lambda: SimpleNamespace(cafile="/system"))
+    monkeypatch.setattr(Credentials, "_load_tls_files", lambda _: None)
+    assert Credentials(token="", tls=tls).sources == ("", bool(files), *map(Path, files))
+
+
+@pytest.mark.parametrize("create", [connect, connect_sync])
+@pytest.mark.parametrize("token", [TOKEN, Path("/not/written/yet")], ids=["text", "file"])
+@pytest.mark.parametrize("host", ["192.0.2.1", "[2001:db8::1]", "node.invalid", "127.0.0.1.invalid", "127.999.0.1"])
+def test_i21_token_does_not_leave_the_machine_without_tls(create, token, host, monkeypatch):
+    """No client is opened, so nothing is sent anywhere."""
+    endpoints = f"127.0.0.1:7101,{host}:7101"
+    with pytest.raises(ValueError, match=rf"{re.escape(host)}:7101 without TLS.*GARBAGETRUCK_INSECURE_PLAINTEXT=1"):
+        create(endpoints, token=token)
+    create(endpoints, token="")
+    create(endpoints, token=token, tls=True)
+    create(endpoints, token=token, insecure_plaintext=True)
+    create("localhost:7101,127.0.0.2:7101,[::1]:7101", token=token)
+    monkeypatch.setenv("GARBAGETRUCK_INSECURE_PLAINTEXT", "1")
+    create(endpoints, token=token)
+    with pytest.raises(ValueError, match="without TLS"):
+        create(endpoints, token=token, insecure_plaintext=False)
+
+
+async def test_i21_token_for_loopback_goes_to_no_proxy(node, clock, monkeypatch, closed_port):
+    monkeypatch.setenv("grpc_proxy", f"http://127.0.0.1:{closed_port}")
+    monkeypatch.setenv("no_proxy", "")
+    node.answer("Release", lease_pb2.ReleaseResponse())
+    async with truck_of([node], clock, token=TOKEN) as truck:
+        await truck.release("a")
+    assert node.requests("Release")
+
+
 async def test_token_is_not_sent_to_redirect_address(three, clock):
     three[0].answer(
         "Release", unavailable("NOT_LEADER", metadata={"leader": three[1].address}), lease_pb2.ReleaseResponse()
@@ -163,7 +250,7 @@ async def test_i12_denied_heartbeat_does_not_lose_lease(three, clock):
     three[0].answer("RenewSession", denied)
     three[1].answer("RenewSession", session_pb2.RenewSessionResponse(remaining_ms=60_000, lease_count=0))
     three[1].answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": denied}]))
-    async with truck_of(three[:2], clock) as truck, truck.session(ttl=60) as session:
+    async with truck_of(three[:2], clock) as truck, truck.session(ttl=60, resume=False) as session:
         lease = await session.acquire("a")
         clock.advance(25)
         await eventually(lambda: three[1].requests("BatchRenew"))

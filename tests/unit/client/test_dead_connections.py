@@ -31,7 +31,11 @@ def truck_through(ways: list[Between]) -> Truck:
 
 async def test_i1_a_session_outlives_its_only_connection(node: Node) -> None:
     beats = serve_session(node, TTL_MS)
-    async with behind([node]) as ways, truck_through(ways) as truck, truck.session(ttl=TTL_S, holder="h") as session:
+    async with (
+        behind([node]) as ways,
+        truck_through(ways) as truck,
+        truck.session(ttl=TTL_S, holder="h", resume=False) as session,
+    ):
         await beats.wait_for(1)
         ways[0].forget()
         assert await outlives(session, beats, 2)
@@ -45,7 +49,11 @@ async def test_i1_a_session_outlives_all_its_connections(three: list[Node]) -> N
         node.answer("RenewSession", beats)
     for node in three[:2]:
         node.answer("RenewSession", unavailable("DRAINING"), beats)
-    async with behind(three) as ways, truck_through(ways) as truck, truck.session(ttl=3 * TTL_S, holder="h") as session:
+    async with (
+        behind(three) as ways,
+        truck_through(ways) as truck,
+        truck.session(ttl=3 * TTL_S, holder="h", resume=False) as session,
+    ):
         await beats.wait_for(1)
         assert [way.connections for way in ways] == [1, 1, 1]
         for way in ways:
@@ -103,7 +111,11 @@ async def test_i15_session_reconnects_past_partitioned_node(three: list[Node], r
     serve_session(three[0], TTL_MS)
     beats = serve_session(three[1], TTL_MS)
     three[0].answer("RenewSession", unavailable(reason, retry_after_ms=200))
-    async with behind(three[:1]) as ways, truck_through(ways) as truck, truck.session(ttl=TTL_S, holder="h") as session:
+    async with (
+        behind(three[:1]) as ways,
+        truck_through(ways) as truck,
+        truck.session(ttl=TTL_S, holder="h", resume=False) as session,
+    ):
         ways[0]._node = three[1]  # for new connections
         assert await outlives(session, beats, 1)
 
@@ -128,7 +140,7 @@ async def test_i15_session_outlasts_unlucky_balancer(three: list[Node]) -> None:
     async with (
         behind([Balancer(*[cut_off] * 4, serving)]) as ways,
         truck_through(ways) as truck,
-        truck.session(ttl=4, holder="h") as session,
+        truck.session(ttl=4, holder="h", resume=False) as session,
     ):
         assert await outlives(session, beats, 1)
     assert len(cut_off.requests("RenewSession")) == 4
@@ -156,7 +168,7 @@ async def test_i1_slow_heartbeats_keep_a_session(node: Node) -> None:
         return await beats(request, context)
 
     node.answer("RenewSession", slow)
-    async with truck_of([node], loop_ns) as truck, truck.session(ttl=TTL_S, holder="h") as session:
+    async with truck_of([node], loop_ns) as truck, truck.session(ttl=TTL_S, holder="h", resume=False) as session:
         assert await outlives(session, beats, 3)
 
 

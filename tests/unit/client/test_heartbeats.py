@@ -22,7 +22,11 @@ async def proxy_forbids(request: Any, context: Any) -> Message:
 async def test_i1_session_survives_misbehaving_node(three: list[Node], answer: Any) -> None:
     beats = [serve_session(node, 1_000) for node in three]
     three[0].answer("RenewSession", answer)
-    async with truck_to(*three) as truck, asyncio.timeout(10.0), truck.session(ttl=1.0, holder="h") as session:
+    async with (
+        truck_to(*three) as truck,
+        asyncio.timeout(10.0),
+        truck.session(ttl=1.0, holder="h", resume=False) as session,
+    ):
         assert await outlives(session, beats[1], 3)
 
 
@@ -36,7 +40,11 @@ async def test_i1_session_survives_failed_lease_check(node: Node) -> None:
 
     node.answer("RenewSession", one_is_missing)
     node.answer("BatchRenew", unavailable("OVERLOADED", retry_after_ms=20))
-    async with truck_to(node) as truck, asyncio.timeout(10.0), truck.session(ttl=1.0, holder="h") as session:
+    async with (
+        truck_to(node) as truck,
+        asyncio.timeout(10.0),
+        truck.session(ttl=1.0, holder="h", resume=False) as session,
+    ):
         await session.acquire("uploads/43")
         assert await outlives(session, beats, 4)
 
@@ -54,7 +62,7 @@ async def test_i1_in_flight_acquire_hides_no_ended_lease(node: Node, clock) -> N
         await taken.lost
         await context.abort(grpc.StatusCode.UNKNOWN, "no answer")
 
-    async with truck_of([node], clock) as truck, truck.session(ttl=60, holder="h") as session:
+    async with truck_of([node], clock) as truck, truck.session(ttl=60, holder="h", resume=False) as session:
         taken = await session.acquire("uploads/43")
         node.answer("Acquire", outlast_a_heartbeat)
         with pytest.raises(OutcomeUnknown):

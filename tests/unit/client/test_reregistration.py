@@ -18,7 +18,7 @@ from tests.unit.client.restorable import TTL_S, Cluster
 
 @pytest.fixture
 async def session(cluster: Cluster, node: Node, clock: FakeClock) -> AsyncIterator[Session]:
-    async with truck_of([node], clock) as truck, truck.session(holder="resizer-7", ttl=TTL_S) as opened:
+    async with truck_of([node], clock) as truck, truck.session(holder="resizer-7", ttl=TTL_S, resume=False) as opened:
         yield opened
 
 

@@ -39,7 +39,7 @@ def disaster(cluster: Cluster, clock: FakeClock) -> Callable[..., None]:
 @asynccontextmanager
 async def session_of(truck: Truck) -> AsyncIterator[Session]:
     """Open for as long as the body runs, which must not be for ever."""
-    async with asyncio.timeout(PATIENCE_S), truck.session(holder="resizer-7", ttl=TTL_S) as session:
+    async with asyncio.timeout(PATIENCE_S), truck.session(holder="resizer-7", ttl=TTL_S, resume=False) as session:
         yield session
 
 

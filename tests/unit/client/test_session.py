@@ -36,7 +36,7 @@ async def test_a_session_is_opened_renewed_and_closed(node: Node, clock) -> None
     async with (
         truck_of([node], clock) as truck,
         asyncio.timeout(10.0),
-        truck.session(ttl=60.0, holder="resizer-7") as session,
+        truck.session(ttl=60.0, holder="resizer-7", resume=False) as session,
     ):
         assert (session.id, session.holder, session.ttl) == ("session-1", "resizer-7", 60.0)
         await beats.cause(3, clock)
@@ -56,7 +56,7 @@ async def test_one_heartbeat_serves_all_leases(node: Node, clock) -> None:
     async with (
         truck_of([node], clock) as truck,
         asyncio.timeout(10.0),
-        truck.session(ttl=60.0, holder="resizer-7") as session,
+        truck.session(ttl=60.0, holder="resizer-7", resume=False) as session,
     ):
         leases = [await session.acquire(f"uploads/{number}") for number in range(3)]
         await beats.cause(3, clock)
@@ -67,7 +67,7 @@ async def test_one_heartbeat_serves_all_leases(node: Node, clock) -> None:
 
 async def test_resource_is_kept_only_if_block_succeeds(node: Node) -> None:
     serve_session(node, 10_000)
-    async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
+    async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7", resume=False) as session:
         async with session.lease("uploads/43", keep_resource=True):
             pass
         with pytest.raises(ZeroDivisionError):
@@ -82,7 +82,7 @@ async def test_i1_a_session_outlives_the_loss_of_an_endpoint(three: list[Node], 
     async with (
         truck_of(three, clock) as truck,
         asyncio.timeout(20.0),
-        truck.session(ttl=6.0, holder="resizer-7") as session,
+        truck.session(ttl=6.0, holder="resizer-7", resume=False) as session,
         session.lease("uploads/43") as lease,
     ):
         await first.cause(1, clock)
@@ -103,7 +103,7 @@ async def test_heartbeat_retries_without_leader(node: Node, clock) -> None:
     async with (
         truck_of([node], clock) as truck,
         asyncio.timeout(10.0),
-        truck.session(ttl=60.0, holder="resizer-7") as session,
+        truck.session(ttl=60.0, holder="resizer-7", resume=False) as session,
     ):
         await beats.cause(2, clock)
         assert not session.lost.is_set()
@@ -115,7 +115,7 @@ async def test_nonfinal_heartbeat_refusal_is_retried(node: Node, clock) -> None:
     async with (
         truck_of([node], clock) as truck,
         asyncio.timeout(10.0),
-        truck.session(ttl=60.0, holder="resizer-7") as session,
+        truck.session(ttl=60.0, holder="resizer-7", resume=False) as session,
     ):
         await beats.cause(1, clock)
         assert not session.lost.is_set()
@@ -126,7 +126,7 @@ async def test_ended_session_loses_all_leases(node: Node, clock: FakeClock) -> N
     node.answer("RenewSession", SESSION_ENDED)
 
     async def hold(truck: Truck) -> None:
-        async with truck.session(ttl=10.0, holder="resizer-7") as session:
+        async with truck.session(ttl=10.0, holder="resizer-7", resume=False) as session:
             lease = await session.acquire("uploads/43")
             clock.advance(4.0)
             await lease.lost
@@ -146,7 +146,7 @@ async def test_i1_session_is_lost_at_local_deadline(node: Node) -> None:
 
     async def hold(truck: Truck) -> None:
         opened_at = loop.time()
-        async with truck.session(ttl=0.4, holder="resizer-7") as session:
+        async with truck.session(ttl=0.4, holder="resizer-7", resume=False) as session:
             lease = await session.acquire("uploads/43")
             await lease.lost
             assert loop.time() - opened_at >= 0.35
@@ -163,7 +163,7 @@ async def test_lost_session_grants_no_lease(node: Node, clock) -> None:
     taken = []
 
     async def hold(truck: Truck) -> None:
-        async with truck.session(ttl=10.0, holder="resizer-7") as session:
+        async with truck.session(ttl=10.0, holder="resizer-7", resume=False) as session:
             clock.advance(11.0)
             await session.lost
             taken.append(await session.acquire("uploads/43"))
@@ -185,7 +185,7 @@ async def test_guarded_block_aborts_on_lease_loss(node: Node, clock) -> None:
     async with truck_of([node], clock) as truck, asyncio.timeout(10.0):
         with pytest.raises(LeaseLost):
             async with (
-                truck.session(ttl=60.0, holder="resizer-7") as session,
+                truck.session(ttl=60.0, holder="resizer-7", resume=False) as session,
                 session.lease("uploads/43") as lease,
                 lease.guard(),
             ):
@@ -199,7 +199,10 @@ async def test_block_error_wins_over_close_error(node: Node) -> None:
     node.answer("CloseSession", unavailable_for_long("NO_LEADER"))
     async with truck_to(node) as truck:
         with pytest.raises(ZeroDivisionError) as caught:
-            async with truck.session(ttl=10.0, holder="resizer-7") as session, session.lease("uploads/43"):
+            async with (
+                truck.session(ttl=10.0, holder="resizer-7", resume=False) as session,
+                session.lease("uploads/43"),
+            ):
                 raise ZeroDivisionError
     assert len(caught.value.__notes__) == 2
 
@@ -209,7 +212,7 @@ async def test_failed_close_raises(node: Node) -> None:
     node.answer("CloseSession", unavailable_for_long("NO_LEADER"))
     async with truck_to(node) as truck:
         with pytest.raises(Unavailable):
-            async with truck.session(ttl=10.0, holder="resizer-7"):
+            async with truck.session(ttl=10.0, holder="resizer-7", resume=False):
                 pass
 
 
@@ -217,7 +220,7 @@ async def test_failed_open_leaves_no_heartbeat(node: Node) -> None:
     node.answer("OpenSession", unavailable_for_long("NO_LEADER"))
     async with truck_to(node) as truck:
         with pytest.raises(Unavailable):
-            async with truck.session(ttl=10.0, holder="resizer-7"):
+            async with truck.session(ttl=10.0, holder="resizer-7", resume=False):
                 pass
     assert not heartbeats()
 
@@ -225,7 +228,7 @@ async def test_failed_open_leaves_no_heartbeat(node: Node) -> None:
 async def test_no_heartbeat_outlives_its_session(node: Node) -> None:
     serve_session(node, 10_000)
     async with truck_to(node) as truck:
-        async with truck.session(ttl=10.0, holder="resizer-7"):
+        async with truck.session(ttl=10.0, holder="resizer-7", resume=False):
             assert heartbeats() == ["heartbeat of session session-1"]
         assert not heartbeats()
 
@@ -234,7 +237,7 @@ async def test_heartbeat_bug_loses_session(node: Node, clock: FakeClock, monkeyp
     serve_session(node, 10_000)
 
     async def hold(truck: Truck) -> None:
-        async with truck.session(ttl=10.0, holder="resizer-7") as session:
+        async with truck.session(ttl=10.0, holder="resizer-7", resume=False) as session:
             lease = await session.acquire("uploads/43")
             monkeypatch.setattr(FirstFirst, "uniform", lambda *_: 1 / 0)  # the jitter of the next heartbeat
             clock.advance(4.0)
@@ -262,7 +265,7 @@ async def test_session_end_during_close_stops_renewals(node: Node, clock) -> Non
     node.answer("CloseSession", unanswered_while_time_passes(clock))
 
     async def hold(truck: Truck) -> None:
-        async with asyncio.timeout(10.0), truck.session(ttl=60.0, holder="resizer-7"):
+        async with asyncio.timeout(10.0), truck.session(ttl=60.0, holder="resizer-7", resume=False):
             await beats.cause(1, clock)
             node.answer("RenewSession", SESSION_ENDED)
 
@@ -278,7 +281,7 @@ async def test_expiry_during_close_stops_renewals(node: Node, clock, caplog: pyt
     node.answer("RenewSession", unavailable("NO_LEADER"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(OutcomeUnknown):
-            async with asyncio.timeout(10.0), truck.session(ttl=60.0, holder="resizer-7"):
+            async with asyncio.timeout(10.0), truck.session(ttl=60.0, holder="resizer-7", resume=False):
                 pass
     assert len([each for each in caplog.messages if "heartbeat failed" in each]) < 10
 
@@ -294,7 +297,7 @@ async def test_i4_failed_release_is_retried_unless_keep(node: Node, clock, keep_
         async with session.lease("uploads/43", keep_resource=keep_resource):
             pass
 
-    async with truck_of([node], clock) as truck, truck.session(ttl=60.0, holder="resizer-7") as session:
+    async with truck_of([node], clock) as truck, truck.session(ttl=60.0, holder="resizer-7", resume=False) as session:
         with pytest.raises(Unavailable):
             await hold(session)
         await beats.cause(3, clock)
@@ -315,7 +318,11 @@ async def test_i4_locally_expired_lease_is_released(node: Node, clock: FakeClock
         looked.set()
         return await beats(request, context)
 
-    async with truck_of([node], clock) as truck, asyncio.timeout(10.0), truck.session(ttl=10.0, holder="h") as session:
+    async with (
+        truck_of([node], clock) as truck,
+        asyncio.timeout(10.0),
+        truck.session(ttl=10.0, holder="h", resume=False) as session,
+    ):
         lease = await session.acquire("uploads/43")
         node.answer("RenewSession", read_late, beats)
         clock.advance(6.0)

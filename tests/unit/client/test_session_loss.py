@@ -9,6 +9,17 @@ from tests.support.waiting import eventually
 from tests.unit.client.outages import GRACE_S, TTL_S, Gone, hold, thing
 
 
+async def test_i21_default_session_keeps_the_result_after_an_outage(scene):
+    session, done = await scene.truck.session(ttl=TTL_S), asyncio.Event()
+    block, _ = await hold(session, "a", done, keep_resource=True)
+    await scene.outage(session)
+    scene.recover()
+    done.set()
+    await block
+    assert await scene.is_kept("a")
+    await session.close()
+
+
 async def test_i15_lost_lease_protects_until_block_ends(scene):
     session, done = await scene.session(), asyncio.Event()
     block, lease = await hold(session, "a", done, keep_resource=True)

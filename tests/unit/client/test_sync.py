@@ -137,7 +137,7 @@ def test_sync_renew_error_marks_lease_lost(served: Node) -> None:
 
 
 def hold_until_lost(truck: SyncTruck, clock: FakeClock) -> None:
-    with truck.session(holder="resizer-7", ttl=60.0) as session, session.lease("uploads/43") as held:
+    with truck.session(holder="resizer-7", ttl=60.0, resume=False) as session, session.lease("uploads/43") as held:
         clock.advance(25.0)
         assert held.lost.wait(60.0)
 
@@ -145,7 +145,7 @@ def hold_until_lost(truck: SyncTruck, clock: FakeClock) -> None:
 def test_sync_session_renews_itself(served: Node, clock) -> None:
     serve_session(served, 60_000)
     with connect_sync(served.address, timeout=60, world=world(clock)) as truck:
-        with truck.session(holder="resizer-7", ttl=60.0) as session, session.lease("uploads/43") as held:
+        with truck.session(holder="resizer-7", ttl=60.0, resume=False) as session, session.lease("uploads/43") as held:
             for _ in range(3):
                 clock.advance(25.0)
                 until(lambda: session.remaining == 60.0)
@@ -163,7 +163,7 @@ def test_sync_session_survives_restore(served: Node, clock) -> None:
     cluster.serve(served)
     with (
         connect_sync(served.address, timeout=60, world=world(clock)) as truck,
-        truck.session(holder="resizer-7", ttl=60.0) as session,
+        truck.session(holder="resizer-7", ttl=60.0, resume=False) as session,
     ):
         held = session.acquire("uploads/43", existing=True)
         before = (session.id, held.id, held.fencing_token)
