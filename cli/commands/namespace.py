@@ -104,8 +104,8 @@ def get(invocation: Invocation, name: Name = "") -> None:
 def set_(invocation: Invocation, name: Name = "", *, settings: GivenSettings, revision: Revision = 0) -> None:
     """Create a namespace, or change its settings.
 
-    Settings that you omit are left unchanged. If you set a limit below the current usage, existing leases stay, but new
-    ones are refused.
+    A new namespace begins with the grace of `default`. Settings that you omit are left unchanged. If you set a limit
+    below the current usage, existing leases stay, but new ones are refused.
     """
     name = name or invocation.namespace
     limits, cleanup, brake = settings

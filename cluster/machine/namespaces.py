@@ -36,8 +36,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             )
         if operation.revision:
             return refusals.namespace_not_found(operation.namespace)
-        default_cleanup = DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
-        namespace = Namespace(operation.namespace, revision=0, cleanup=default_cleanup)
+        namespace = Namespace(operation.namespace, revision=0, cleanup=_build_initial_cleanup(state))
     elif operation.revision and operation.revision != namespace.revision:
         return Refused(
             Reason.NAMESPACE_CHANGED,
@@ -138,6 +137,14 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
         state.bounds = replace(state.bounds, **given)
         state.emit(EventType.LIMITS_SET, holder=operation.actor, detail=detail)
     return Acknowledged()
+
+
+def _build_initial_cleanup(state: State) -> CleanupSettings:
+    """Return the cleanup settings with which a new namespace begins."""
+    cleanup = DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
+    if state.features.inherited_grace:
+        return replace(cleanup, grace_ms_min=state.namespaces[DEFAULT_NAMESPACE].cleanup.grace_ms_min)
+    return cleanup
 
 
 def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:

@@ -379,6 +379,9 @@ class Features:
     erasures = Since(13)
     """A resource can be marked for a final erasure: see `erasing`. A cancelled `cleanup now` leaves an event."""
 
+    inherited_grace = Since(14)
+    """A new namespace begins with the minimum grace of the namespace `default`."""
+
 
 @lru_cache(maxsize=16)
 def for_level(level: int) -> Features:
