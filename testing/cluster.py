@@ -28,7 +28,7 @@ from garbagetruck.testing.messages import Attempt, ClusterError
 from garbagetruck.testing.process import HOST, NodeProcess, reserve_port
 
 ADVANCE_MS_MAX = 100 * 365 * 86_400_000
-CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
+CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY", "INSECURE_PLAINTEXT")
 """The GARBAGETRUCK_* variables that are unset during a test, because they hold credentials for another cluster."""
 
 

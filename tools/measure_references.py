@@ -167,7 +167,9 @@ async def measure(root: Path, server: EmbeddedPostgres, files: int, rounds: int,
         await connection.execute(CREATE_TABLE)
         await connection.execute(format_migration(read_declarations("app", declare(root)), USER))
         cluster.start()
-        async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
+        async with garbagetruck.connect(
+            cluster.endpoints, timeout=60, namespace="default", token="", tls=False
+        ) as truck:
             bench = Bench(root, cluster, truck, connection)
             await bench.prepare()
             rates = await bench.measure_rates(files, rounds) if rounds else []

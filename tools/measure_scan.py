@@ -34,7 +34,7 @@ def plant(root: Path, files: int, endpoints: str) -> None:
         os.close(os.open(path, os.O_CREAT))
         if CLASSES[number % len(CLASSES)] == "young":  # nobody can make a file old, so these lie in the future
             os.utime(path, (time.time() + 86_400,) * 2)
-    with garbagetruck.connect_sync(endpoints, timeout=60) as truck:
+    with garbagetruck.connect_sync(endpoints, timeout=60, namespace="default", token="", tls=False) as truck:
         for start in range(0, files, len(CLASSES) * 500):
             numbers = range(start, min(files, start + len(CLASSES) * 500))
             names = [name_of(each) for each in numbers if CLASSES[each % len(CLASSES)] in {"tracked", "kept"}]

@@ -55,7 +55,10 @@ def photograph(cluster: TrialCluster, page: str, picture: Path, height: int) -> 
 
 def photograph_resources() -> None:
     """Show a file with a ticket, a file in its grace, and a folder in use."""
-    with start_cluster(nodes=1) as cluster, garbagetruck.connect_sync(cluster.api, timeout=60) as truck:
+    with (
+        start_cluster(nodes=1) as cluster,
+        garbagetruck.connect_sync(cluster.api, timeout=60, namespace="default", token="", tls=False) as truck,
+    ):
         with truck.temp_file(prefix="upload-", suffix=".jpg", grace="15m", labels={"service": "api"}) as upload:
             upload.hand_over("7d")
         with truck.temp_file(prefix="export-", suffix=".csv", grace="15m", labels={"service": "reports"}):
@@ -66,7 +69,10 @@ def photograph_resources() -> None:
 
 def photograph_first_page() -> None:
     """Show an engaged brake, a pause and a dead letter, each in a namespace of its own."""
-    with start_cluster(nodes=3) as cluster, garbagetruck.connect_sync(cluster.api, timeout=60) as truck:
+    with (
+        start_cluster(nodes=3) as cluster,
+        garbagetruck.connect_sync(cluster.api, timeout=60, namespace="default", token="", tls=False) as truck,
+    ):
         for name in ("ci", "media", "shop"):
             truck.namespaces.set(name)
         ci, media, shop = map(truck.in_namespace, ("ci", "media", "shop"))

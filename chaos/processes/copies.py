@@ -100,10 +100,11 @@ async def fetch_gauge(cluster: Cluster, node_id: str, name: str) -> float | None
 async def fetch_http_body(cluster: Cluster, node_id: str, path: str) -> str:
     """Return the body that a node serves at an HTTP path, or an empty string if the node does not respond."""
     url = f"http://{cluster.nodes[node_id].places.http}{path}"
+    headers = {"Authorization": f"Bearer {cluster.access.admin_token}"} if cluster.access else {}
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT_S)) as session,
-            session.get(url) as answer,
+            session.get(url, headers=headers) as answer,
         ):
             return await answer.text()
     except aiohttp.ClientError, TimeoutError:

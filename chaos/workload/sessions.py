@@ -139,7 +139,7 @@ def _summarise_heartbeats(sessions: Sequence[Session], renewals: Sequence[_Renew
 async def _run_sessions(count: int, ttl_s: float, endpoints: str, files: dict[str, str]) -> None:
     async def open_session(truck: Truck, number: int) -> Session:
         await asyncio.sleep(ttl_s / 3 * number / count)  # This spreads the heartbeats evenly over time.
-        session = await stack.enter_async_context(truck.session(holder=f"service-{number}", ttl=ttl_s))
+        session = await stack.enter_async_context(truck.session(holder=f"service-{number}", ttl=ttl_s, resume=False))
         for name in ("a", "b"):
             await session.acquire(f"{number}/{name}")
         return session

@@ -31,7 +31,7 @@ from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
 from garbagetruck.base.commands import shell_quote
-from garbagetruck.base.files import path_exists
+from garbagetruck.base.files import PRIVATE, path_exists
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.checks import SettingsError
@@ -193,10 +193,17 @@ async def start_process_with_log_file(
 
     Because of the new session, Ctrl-C reaches only the current process, which can then stop its children one by one.
     """
+    _create_private_file(log)
     with log.open("ab") as output:
         return await asyncio.create_subprocess_exec(
             *command, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, env=env
         )
+
+
+def _create_private_file(path: Path) -> None:
+    """Create the file if it is missing, and close it to other users."""
+    path.touch(PRIVATE)
+    path.chmod(PRIVATE)
 
 
 class _Child:

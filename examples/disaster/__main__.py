@@ -180,7 +180,10 @@ def _lose_everything(supervisor: subprocess.Popen[str], nodes: Sequence[dict[str
 
 async def _lease_ids(endpoint: str) -> set[str]:
     """Wait until the restored cluster answers, and return the ids of its leases."""
-    async with asyncio.timeout(START_TIMEOUT_S), garbagetruck.connect(endpoint) as truck:
+    async with (
+        asyncio.timeout(START_TIMEOUT_S),
+        garbagetruck.connect(endpoint, namespace="default", token="", tls=False) as truck,
+    ):
         while True:
             try:
                 return {lease.id async for lease in truck.list_leases()}

@@ -53,7 +53,9 @@ class Load:
     _truck: Truck | None = None
 
     async def __aenter__(self) -> Self:
-        self._truck = await self._open.enter_async_context(garbagetruck.connect(self.endpoints))
+        self._truck = await self._open.enter_async_context(
+            garbagetruck.connect(self.endpoints, namespace="default", token="", tls=False)
+        )
         return self
 
     async def __aexit__(
@@ -102,7 +104,7 @@ class Load:
         assert self._truck is not None, "use `async with`"
         async with self._opening:
             if not self.services or len(self.services[-1].held) >= SESSION_LEASES:
-                session = self._truck.session(holder=f"service-{len(self.services)}", ttl=SESSION_TTL_S)
+                session = self._truck.session(holder=f"service-{len(self.services)}", ttl=SESSION_TTL_S, resume=False)
                 self.services.append(Service(await self._open.enter_async_context(session), {}))
             return self.services[-1]
 
