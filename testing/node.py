@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.access.grants import Grant
+from garbagetruck.cluster.access.local_users import can_tell_users
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.config.loading import list_settings, load_settings, read_handlers_file
@@ -73,6 +74,7 @@ class TestNode(Node):
         )
         member = {"id": NODE_ID, "api": f"{HOST}:{port}", "http": f"{HOST}:1", "raft": f"{HOST}:2", "peer": f"{HOST}:3"}
         self._flags = SETTINGS | {
+            "access.insecure": "false" if can_tell_users() else "true",
             "cluster.id": identity.cluster_id,
             "cluster.members": json.dumps([member]),
             "node.data_dir": str(folder),
@@ -200,7 +202,7 @@ class TestNode(Node):
         given = request.tables
         if request.file is not None:
             given = read_handlers_file(Path(request.file), has_file_handler=False)
-        tables = self._tables | anchor_places(given, self.root)
+        tables = self._tables | _default_to_no_trash(anchor_places(given, self.root))
         settings = self._load_settings(tables, os.environ).handlers.values()
         new_handlers = [
             build_function_handler_registration(each, self._call_function_in_test_process)
@@ -245,3 +247,11 @@ class _AnyWorker(WorkerCalls):
 
 def _run_blocking[ResultT](call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
     return asyncio.get_running_loop().run_in_executor(None, call)
+
+
+def _default_to_no_trash(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the handlers' tables, in which a `file` handler has a trash only if it asks for one."""
+    return {
+        name: {"trash": "0s"} | table if isinstance(table, dict) and table.get("kind", name) == "file" else table
+        for name, table in tables.items()
+    }

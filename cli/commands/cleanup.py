@@ -405,7 +405,8 @@ def preview(
 def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason: Reason = "") -> None:
     """Start no more cleanups until `cleanup resume`.
 
-    It applies to the namespace, or with -A to the whole cluster. Running cleanups continue.
+    It applies to the namespace, or with -A to the whole cluster. Running cleanups continue. The trash keeps
+    its entries, unless the disk runs short of space.
     """
     run_with_client(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
     where, fields = _describe_pause_scope(invocation, all_namespaces, paused=True)
@@ -459,7 +460,9 @@ def resume(
             " Any pause there ends, too."
         )
     elif all_namespaces:
-        invocation.confirm("Everything that is due in any namespace will be deleted.")
+        invocation.confirm(
+            "Everything that is due in any namespace will be deleted, and purged if it is due in a trash."
+        )
 
     async def resume_and_list_notices(truck: Truck) -> list[Notice]:
         await truck.cleanups.resume(

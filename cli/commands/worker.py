@@ -22,7 +22,7 @@ from garbagetruck.client import Task
 from garbagetruck.client.worker.protocol import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
 from garbagetruck.v1 import worker_pb2
 lazy from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
-lazy from garbagetruck.cluster.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
+lazy from garbagetruck.cluster.handlers.file.retention import TRASH_MS_MAX, TRASH_MS_MIN
 
 app = typer.Typer()
 

@@ -22,7 +22,7 @@ from garbagetruck.cluster.handlers.file.erasure import SEARCH_AGAIN_S, STILL_SEA
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.paths import Place, Root, locate
-from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
+from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY, MayPurge
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
 from garbagetruck.cluster.handlers.file.uses import require_no_write_after_release, require_unused
 from garbagetruck.cluster.handlers.file.walk import (
@@ -290,7 +290,7 @@ def _print_trash_events(_logger: object, _level: str, event: EventDict) -> str:
 
 @asynccontextmanager
 async def start_file_cleaner(
-    root: HostRoot, name: str, trash_ms: int = 0, floor: str = ""
+    root: HostRoot, name: str, trash_ms: int = 0, floor: str = "", may_purge: MayPurge | None = None
 ) -> AsyncIterator[FileCleaner]:
     """Start a `file` handler on the root, and yield a `FileCleaner` for it.
 
@@ -299,6 +299,7 @@ async def start_file_cleaner(
     structlog.configure(processors=[_print_trash_events], logger_factory=structlog.ReturnLoggerFactory())
     options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms), "free_space_min": floor}
     handler = make_file_handler_factory(asyncio.to_thread, root)(options, name)
+    handler.may_purge = may_purge or handler.may_purge
     try:
         try:
             await handler.start()

@@ -21,6 +21,7 @@ from garbagetruck.base.privileged import real_path
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, print_note
 from garbagetruck.cli.processes.worker_command import CommandCleaner
+from garbagetruck.cli.processes.worker_pauses import Pauses
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
 lazy from garbagetruck.cli.processes.worker_files import LeftoverTrash, make_root_checker, start_file_cleaner
@@ -128,7 +129,10 @@ class RunningWorker:
             observe = partial(self._inspect_target_and_report, leftovers.observe)
             await work(partial(clean, leftovers.clean), observe=observe)
             return
-        async with start_file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
+        pauses = Pauses(truck, asyncio.get_running_loop())
+        async with start_file_cleaner(
+            self.root, self.name, self.trash_ms, self.free_space_min, pauses.may_purge
+        ) as files:
             await work(
                 partial(clean, files.clean),
                 observe=partial(self._inspect_target_and_report, files.observe),

@@ -42,6 +42,7 @@ from garbagetruck.cluster.cleanup.wrappers import MakeThread, Retirable
 from garbagetruck.cluster.config.checks import Problem
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.config.up_folder import find_root_of_up
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver, Presence, StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
@@ -235,7 +236,7 @@ def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:
 def build_node_registry(
     settings: NodeSettings, *, run_blocking: RunBlocking, make_thread: MakeThread, joined: bool = False
 ) -> HandlerRegistry:
-    """Build the registry of a node's handlers from its settings, without any I/O.
+    """Build the registry of a node's handlers from its settings, without touching their stores.
 
     `joined` is True if the node joined an existing cluster. Raises `HandlerSettingsError`.
     """
@@ -244,6 +245,7 @@ def build_node_registry(
         run_blocking=run_blocking,
         make_thread=make_thread,
         markers=Markers(settings.node.data_dir, joined=joined, cluster_id=settings.cluster.id),
+        trial_root=find_root_of_up(settings.node.data_dir),
     )
 
 
@@ -262,7 +264,10 @@ def check_handlers(
     """
     faults: list[HandlerSettingsError] = []
     markers = Markers(data_dir, cluster_id=cluster_id)
-    registry = build_registry(handlers.values(), run_blocking=run_directly, markers=markers, faults=faults)
+    trial_root = None if data_dir is None else find_root_of_up(data_dir)
+    registry = build_registry(
+        handlers.values(), run_blocking=run_directly, markers=markers, trial_root=trial_root, faults=faults
+    )
     remedy = "fix that problem, or correct the handler's settings"
     found: list[tuple[str, str]] = []
     if look:
@@ -310,7 +315,7 @@ The value is about one election timeout, because no other node can become leader
 class NodeLedger(Ledger, ApplyListener):
     """Implements `Ledger` for the executor on top of the node's state machine and commit queue.
 
-    It runs on the node's main loop, except that `is_leading` may be called from any thread.
+    It runs on the node's main loop, except that `is_leading` and `is_paused` may be called from any thread.
     """
 
     def __init__(
@@ -440,6 +445,11 @@ class NodeLedger(Ledger, ApplyListener):
             return self._leadership.leading and self._clock.time_since_last_probe_ms() <= self._proved_within_ms
         except NotLeadingError:
             return False  # another thread called this just as the leadership was lost
+
+    @override
+    def is_paused(self, namespace: str) -> bool:
+        known = self._machine.namespace(namespace)
+        return self._machine.cleanups_paused or (known is not None and known.paused)
 
     @override
     async def wait_for_work(self) -> None:

@@ -175,6 +175,7 @@ class CleanupExecutor:
         self._ending: set[asyncio.Task[None]] = set()
         """The tasks from earlier terms as leader that were cancelled but have not finished yet."""
         registry.on_enabled = self._update_handler_limits
+        registry.may_delete_in = lambda namespace: ledger.is_leading() and not ledger.is_paused(namespace)
         self._update_handler_limits()
 
     @property

@@ -168,6 +168,9 @@ class Ledger(Protocol):
         The call is cheap and thread-safe.
         """
 
+    def is_paused(self, namespace: str) -> bool:
+        """Return True if cleanups are paused in this namespace or in the whole cluster. The call is thread-safe."""
+
     async def wait_for_work(self) -> None:
         """Wait until a cleanup may have become claimable since this method last returned.
 

@@ -22,7 +22,7 @@ import re
 from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, cast
 
 import structlog
@@ -40,7 +40,7 @@ from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirab
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
-from garbagetruck.cluster.handlers.file import Markers, make_file_handler_factory
+from garbagetruck.cluster.handlers.file import FileHandler, Markers, make_file_handler_factory
 from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
@@ -153,6 +153,12 @@ class Registered:
         other_options = other.settings.options
         return options == other_options and repr(options) == repr(other_options)
 
+    @property
+    def file_handler(self) -> FileHandler | None:
+        """The handler without its wrapper, if it is the built-in `file` handler."""
+        handler = self.handler.inner if isinstance(self.handler, Retirable) else self.handler
+        return handler if isinstance(handler, FileHandler) else None
+
     def list_stores(self) -> Sequence[Store]:
         try:
             return self.handler.list_stores()
@@ -216,6 +222,11 @@ class HandlerRegistry:
         """A callback that returns True if a handler's root folders were recently found safe to clean.
 
         `RootWatch` provides it, and reports its problems through `set_root_problems`.
+        """
+        self.may_delete_in: Callable[[str], bool] = lambda _namespace: True
+        """A thread-safe callback that returns True if this node may delete a namespace's things now.
+
+        `CleanupExecutor` provides it.
         """
         self._starting = asyncio.Lock()
         """A lock that starts handlers one at a time, because each compares its roots with those of the others."""
@@ -423,6 +434,8 @@ class HandlerRegistry:
 
         async def start_and_probe() -> None:
             if not self._has_started(registered):
+                if files := registered.file_handler:
+                    files.may_purge = partial(self._may_purge, registered.settings.name)
                 async with self._starting, asyncio.timeout(BEGIN_S_MAX):
                     await registered.handler.start()
                 self._started[id(registered.handler)] = registered
@@ -435,6 +448,10 @@ class HandlerRegistry:
         return await _run_and_describe_failure(
             start_and_probe(), "the handler timed out while starting or checking its store"
         ) or await self._poll_stores(registered)
+
+    def _may_purge(self, handler: str, namespace: str) -> bool:
+        """Return True if due entries of a trash may be purged. Only a node that could run their cleanups does that."""
+        return handler not in self._disabled and self.may_delete_in(namespace)
 
     def _has_started(self, registered: Registered) -> bool:
         return id(registered.handler) in self._started
@@ -736,6 +753,7 @@ def build_registry(
     find_factory: Callable[[str], HandlerFactory | None] | None = None,
     make_thread: MakeThread | None = None,
     markers: Markers | None = None,
+    trial_root: str | None = None,
     faults: list[HandlerSettingsError] | None = None,
 ) -> HandlerRegistry:
     """Build all handlers from their settings, and return their registry.
@@ -743,10 +761,10 @@ def build_registry(
     A handler that cannot be built raises `HandlerSettingsError`, unless `faults` is given to collect such errors.
     `find_factory` looks up plug-ins, by default among the installed entry points. With `make_thread`, each plug-in runs
     on its own thread and event loop, and otherwise on the caller's loop. `markers` identifies the roots of `file`
-    handlers.
+    handlers, and `trial_root` is the one that `up` has made.
     """
     built_in: dict[str, HandlerFactory] = {
-        "file": make_file_handler_factory(run_blocking, markers),
+        "file": make_file_handler_factory(run_blocking, markers, trial_root),
         "grpc": make_grpc_handler_factory(run_blocking),
         "http": _make_lazy_http_factory(run_blocking),
         "kubernetes": make_kubernetes_handler_factory(run_blocking),

@@ -31,7 +31,7 @@ def _build_store_record(store: Store, kind: str, store_id: str) -> StoreRecord:
 def hash_handler_configuration(handlers: Iterable[tuple[HandlerSettings, Stores]]) -> str:
     """Return a hash of the handlers' names, stores and trash settings, by which nodes compare their configuration.
 
-    The trash settings are included because a node that has no trash configured would delete permanently.
+    The trash settings are included because a node without a trash would delete permanently.
     """
     found = [
         (settings.name, settings.options.get("trash") or "", [(each.name, each.place, each.options) for each in stores])

@@ -11,7 +11,7 @@ manage processes.
       postgres/       the server of `--postgres embedded`
       tls/            the certificates of `--tls`
       storage/        the backups of `--storage folder`
-      files/          the root in which the `file` handler may delete; `up` itself deletes nothing there
+      files/          the root of the `file` handler, without a trash; `up` itself deletes nothing there
       n1.toml  n1.log  n1/    configuration, log and data folder of each node
 
 Invariants: files are replaced atomically. `--fresh` removes only the two `cluster` files, and the configuration, log
@@ -38,6 +38,7 @@ from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import merge_handler_tables, read_handlers_file
 from garbagetruck.cluster.config.tables import MEMBERS_MAX
+from garbagetruck.cluster.config.up_folder import CLUSTER_FILE, FILES_FOLDER, is_cluster_file_of_up
 from garbagetruck.cluster.local.ports import (
     HOST,
     HTTP_PORT_OFFSET,
@@ -57,10 +58,8 @@ READY_MS_MAX = 600_000
 _GRACE = "2s"
 """The shortest grace there is, so that somebody who tries the cluster sees a file go."""
 _LOCK = ".lock"
-_CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
 _STORAGE = "storage"
-_FILES = "files"
 _FILE_HANDLER = "file"
 _WORKER = {"kind": "worker", "embargo_after_success": False}
 _WORKER_HANDLERS = {"worker": _WORKER, "host": _WORKER | {"per_host": True}}
@@ -186,12 +185,13 @@ def write_node_configs(cluster: LocalCluster, options: UpOptions, storage: Mappi
         served = not any(node.bootstrap for node in cluster.nodes)
         _write_cluster_toml(cluster, served=served)
         (folder / _RUNNING).unlink(missing_ok=True)
-        (folder / _FILES).mkdir(exist_ok=True)
+        (folder / FILES_FOLDER).mkdir(exist_ok=True)
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
         update_handlers_file_copy(folder, options)
         for node in cluster.nodes:
-            replace_file(node.config, tomlkit.dumps(_build_node_config(cluster, node, options, storage, handlers)))
+            config = _build_node_config(cluster, node, options, storage, handlers)
+            replace_file(node.config, tomlkit.dumps(config), mode=PRIVATE)  # handlers and the storage may have secrets
     except OSError as error:
         raise UpError(f"{folder} cannot be written: {error.strerror}; name another --data-dir") from error
     return greeting
@@ -272,15 +272,14 @@ def _plan_node(options: UpOptions, folder: Path, number: int, *, served: bool) -
 
 def _read_earlier_cluster(folder: Path) -> dict[str, Any] | None:
     """Read the `cluster.toml` of an earlier `up`, or return None if the folder has none. Raises `UpError`."""
-    path = folder / _CLUSTER
+    path = folder / CLUSTER_FILE
     try:
         content = read_toml(path)
     except FileError as error:
         if error.is_missing:
             return None
         raise UpError(f"{error.what}; restore the file, or use --fresh to start a new cluster") from error
-    types: dict[str, type] = {"id": str, "nodes": int, "served": bool}
-    if set(content) != set(types) or any(type(content[name]) is not kind for name, kind in types.items()):
+    if not is_cluster_file_of_up(content):
         raise UpError(f"{path} is damaged or not from `up`; restore the file, or use --fresh to start a new cluster")
     return content
 
@@ -341,7 +340,9 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
     except SettingsError as error:
         raise UpError(f"--handlers {error}") from error
     user_defined = [name for name in further if name != _FILE_HANDLER]
-    uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in defaults if name not in user_defined]
+    uses = [
+        f"{name} ({_USES[name].format(files=folder / FILES_FOLDER)})" for name in defaults if name not in user_defined
+    ]
     greeting = f"handlers: {', '.join((*uses, *user_defined))}; see `garbagetruck docs handlers`"
     if file is None or not path_is_file(file) or str(file).startswith(_PER_PROCESS_PATHS):
         return {"handlers": merge_handler_tables(defaults, further)}, greeting
@@ -384,7 +385,7 @@ def _get_handlers_copy_path(file: Path, folder: Path) -> Path:
 
 def _name_file_roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:
     """Return the `file` handler's roots by name. A name is the last path component, plus a number if it is taken."""
-    roots = {_FILES: str(folder / _FILES)}
+    roots = {FILES_FOLDER: str(folder / FILES_FOLDER)}
     for root in more:
         name = wanted = _make_absolute(root).name
         number = 2
@@ -405,12 +406,12 @@ def _make_absolute(path: Path) -> Path:
 
 def _write_cluster_toml(cluster: LocalCluster, *, served: bool) -> None:
     content = {"id": cluster.cluster_id, "nodes": len(cluster.nodes), "served": served}
-    replace_file(cluster.folder / _CLUSTER, tomlkit.dumps(content))
+    replace_file(cluster.folder / CLUSTER_FILE, tomlkit.dumps(content))
 
 
 def _remove_earlier_cluster(folder: Path) -> None:
     """Remove the node folders, configurations and logs of an earlier `up`. Do nothing if there is no `cluster.toml`."""
-    if not path_exists(folder / _CLUSTER):
+    if not path_exists(folder / CLUSTER_FILE):
         return
     (folder / _RUNNING).unlink(missing_ok=True)
     for number in range(1, MEMBERS_MAX + 1):
@@ -419,7 +420,7 @@ def _remove_earlier_cluster(folder: Path) -> None:
             shutil.rmtree(data_dir)
         for suffix in (".toml", ".log"):
             (folder / f"n{number}{suffix}").unlink(missing_ok=True)
-    (folder / _CLUSTER).unlink()
+    (folder / CLUSTER_FILE).unlink()
 
 
 def _is_address_free(address: str) -> bool:

@@ -16,6 +16,7 @@ from typing import Protocol, runtime_checkable
 
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.references import Declaration
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Roots, Route, Site, locate
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
@@ -94,8 +95,14 @@ def list_declarations(handlers: Sequence[Registered]) -> Iterator[tuple[Declarat
 
 def list_roots(handlers: Sequence[Registered]) -> Roots:
     """Return the handlers' roots. Those with a trash come first, because the first of equal roots deletes."""
-    ordered = sorted(handlers, key=lambda each: not each.settings.options.get("trash"))
-    return [(each.settings.name, root) for each in ordered for root in each.handler.list_temporary_roots()]
+    roots = [(each, root) for each in handlers for root in each.handler.list_temporary_roots()]
+    roots.sort(key=lambda each: not _has_trash(*each))
+    return [(each.settings.name, root) for each, root in roots]
+
+
+def _has_trash(registered: Registered, root: TemporaryRoot) -> bool:
+    files = registered.file_handler
+    return files is not None and files.has_trash(root.name)
 
 
 class Places:

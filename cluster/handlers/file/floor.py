@@ -72,6 +72,11 @@ def is_below_free_space_minimum(space: Space) -> bool:
     return space.floor_bytes > 0 and (space.free_bytes < space.floor_bytes or lacks_inodes)
 
 
+def is_too_full_for_trash(space: Space) -> bool:
+    """Return True if the store would stay below its minimum free space even with an empty trash."""
+    return space.trash_bytes is not None and space.free_bytes + space.trash_bytes < space.floor_bytes
+
+
 class Room:
     """Tracks the free bytes and inodes of one disk against the configured minimum.
 

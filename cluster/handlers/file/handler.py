@@ -27,7 +27,6 @@ import msgspec
 import structlog
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
@@ -41,14 +40,15 @@ from garbagetruck.cluster.handlers.blocking import (
 )
 from garbagetruck.cluster.handlers.file.erasure import find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
-from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
+from garbagetruck.cluster.handlers.file.floor import is_too_full_for_trash
 from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
-from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, Purger
+from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, MayPurge, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specific, observe
+from garbagetruck.cluster.handlers.file.retention import Retention, read_retention, read_trash_ms  # noqa: F401
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
@@ -80,12 +80,10 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.problems import HandlerProblem, HandlerProblemError
-from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_options
 from garbagetruck.cluster.handlers.witnesses import Witness
 
 ROOTS_MAX = 64
-TRASH_MS_MIN = 1_000
-TRASH_MS_MAX = 3_650 * 86_400_000
 LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
 LOCK_WAIT_S_MAX = 5.0
@@ -103,6 +101,11 @@ WALKS_BUSY = "the cleanup is waiting while other large folders are checked for r
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
+NO_ROOM = "trash_has_no_room"
+NO_ROOM_ADVICE = (
+    "the disk has less free space than `free_space_min`, even without the trash, so deleted files may be purged at"
+    " once; free some space, or lower `free_space_min`"
+)
 REFRESH_EVERY_S = 0.1
 """How often each node resolves the symbolic links in the paths of its roots again.
 
@@ -138,10 +141,7 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     remove_empty_folders: bool = False
     """Whether to also remove the parent folders that a cleanup leaves empty, up to the root."""
     trash: str = ""
-    """How long removed files stay in their root's trash, such as `7d`.
-
-    If empty or zero, they are deleted immediately.
-    """
+    """How long removed files stay in their root's trash. With `0s` they are deleted for good. See retention.py."""
     default_root: bool = False
     """Whether `temp_dir`, `temp_file` and `garbagetruck run` use the first root when no folder is specified."""
     free_space_min: str = ""
@@ -201,21 +201,20 @@ class FileHandler(GroupHandler, InspectingHandler):
         table: RootTable,
         *,
         options: FileOptions,
-        trash_ms: int,
+        retentions: Mapping[str, Retention],
         markers: Markers,
         run_blocking: RunBlocking,
-        floor: Floor | None = None,
     ) -> None:
+        self.may_purge: MayPurge = lambda _namespace: True
+        """Whether a namespace's trash entries may be purged when they are due. A node or worker sets this."""
         self._name = name
         self._table = table
         self._options = options
-        self._trash_ms = trash_ms
-        self._floor = floor
-        self._purgers = {root.name: Purger(trash_ms) for root in roots}
+        self._retentions = retentions
+        self._purgers = {root.name: Purger(retentions[root.name].period_ms) for root in roots}
         self._trash_indexes = {root.name: TrashIndex(None) for root in roots}
         self._own_changes = {root.name: OwnChanges() for root in roots}
         self._markers = markers
-        self._examine = partial(examine_root, markers=markers, with_trash=trash_ms > 0)
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
         self._stores = _describe_stores(roots)
@@ -241,9 +240,14 @@ class FileHandler(GroupHandler, InspectingHandler):
         which inspect or remove a target, use other queues and share a thread.
         """
 
+    def has_trash(self, root_name: str) -> bool:
+        return self._retentions[root_name].has_trash
+
     @override
     def check(self) -> Sequence[str]:
-        problems = [check_root(root.configured, self._markers, with_trash=self._trash_ms > 0) for root in self._roots]
+        problems = [
+            check_root(root.configured, self._markers, with_trash=self.has_trash(root.name)) for root in self._roots
+        ]
         return [problem for problem in problems if problem]
 
     @override
@@ -471,7 +475,7 @@ class FileHandler(GroupHandler, InspectingHandler):
                 raise ObservationError(problem, of_target=is_target_specific(error, place)) from error
             # A file's size is reported only if the file has no other hard links.
             has_other_links = found.size_bytes is None and is_file_identity(found.identity)
-            inode_survives = found.identity != ABSENT and (self._trash_ms > 0 or has_other_links)
+            inode_survives = found.identity != ABSENT and (self.has_trash(place.root.name) or has_other_links)
             if inode_survives and may_be_reused_from_nfs_cache(hop, place, device):
                 return Observation(found.identity, found.size_bytes, is_cached=True)
             return found
@@ -578,10 +582,11 @@ class FileHandler(GroupHandler, InspectingHandler):
     async def _run_purge_loop(self, name: str) -> None:
         """Measure a root's disk and purge its trash periodically, until cancelled.
 
-        This runs even if the `trash` option is off, because a trash may remain from when the option was on.
+        This runs even with `trash = "0s"`, because entries may remain from an earlier setting.
         """
         pause_s = FIRST_PURGE_S
         logged = ""
+        had_room = True
         while True:
             await asyncio.sleep(pause_s)
             state = self._states[name]
@@ -593,7 +598,7 @@ class FileHandler(GroupHandler, InspectingHandler):
             folders = Folders(state.root, state.identity)
             fences = [fence for (root, _, _), fence in self._fences.items() if root == name]
             try:
-                pause_s = await self._run_blocking(partial(_run_purge_slice, purger, folders, fences))
+                pause_s = await self._run_blocking(partial(_run_purge_slice, purger, folders, fences, self.may_purge))
             except RootChangedError:
                 continue  # Skip this round. `_watch_root` reports that the root has changed.
             except Exception as error:  # noqa: BLE001 - the loop must continue, since the next purge may work
@@ -601,6 +606,10 @@ class FileHandler(GroupHandler, InspectingHandler):
                 pause_s = CLOCK_EVERY_S
             for event, path in purger.take_early_deletions():
                 _log.warning(event, handler=self._name, root=name, path=printable(path))
+            has_room = not (self.has_trash(name) and is_too_full_for_trash(purger.space))
+            if had_room and not has_room:
+                _log.warning(NO_ROOM, handler=self._name, root=name, problem=NO_ROOM_ADVICE)
+            had_room = has_room
             problem = purger.space.purge_problem
             if problem and problem != logged:
                 logged = problem
@@ -633,6 +642,9 @@ class FileHandler(GroupHandler, InspectingHandler):
         if tuple(roots) != self._roots:
             self._roots = tuple(roots)
             self._stores = _describe_stores(roots)
+
+    def _examine(self, before: RootState, *, closely: bool = False) -> RootState:
+        return examine_root(before, self._markers, closely=closely, with_trash=self.has_trash(before.root.name))
 
     def _examine_all_roots(self) -> list[RootState]:
         """Check all roots, and return their states. Blocks.
@@ -696,7 +708,8 @@ class FileHandler(GroupHandler, InspectingHandler):
         self._walks.pop(name, None)
         self._erasures.pop(name, None)
         self._trash_indexes[name] = TrashIndex(state.owner)
-        self._purgers[name] = Purger(self._trash_ms, state.owner, self._floor, self._purgers[name].space)
+        retention = self._retentions[name]
+        self._purgers[name] = Purger(retention.period_ms, state.owner, retention.floor, self._purgers[name].space)
         try:
             self._register_usable_roots()
         except HandlerSettingsError as error:
@@ -722,12 +735,12 @@ def _describe_stores(roots: Sequence[Root]) -> tuple[Store, ...]:
     return (Store("", place=roots[0].configured), *each_root)
 
 
-def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence]) -> float:
+def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence], may_purge: MayPurge) -> float:
     """Close idle lock files, purge the trash for one time slice, and return the seconds until the next call."""
     for fence in fences:
         fence.close_if_idle()
     with folders:
-        return purger.run_time_slice(folders.root())
+        return purger.run_time_slice(folders.root(), may_purge)
 
 
 def _require_committed_target(place: Place, committed: str) -> None:
@@ -742,9 +755,12 @@ def _require_committed_target(place: Place, committed: str) -> None:
 
 
 def make_file_handler_factory(
-    run_blocking: RunBlocking, markers: Markers | None = None
+    run_blocking: RunBlocking, markers: Markers | None = None, trial_root: str | None = None
 ) -> Callable[[Mapping[str, object], str], FileHandler]:
-    """Return the factory for all `file` handlers of a process. The factory raises `HandlerSettingsError`."""
+    """Return the factory for all `file` handlers of a process. The factory raises `HandlerSettingsError`.
+
+    `trial_root` is the path of the root that `up` has made, which has no trash by default.
+    """
     configured = RootTable()
     real = RootTable()
     shared = markers or Markers()
@@ -752,14 +768,13 @@ def make_file_handler_factory(
     def create_handler(options: Mapping[str, object], name: str) -> FileHandler:
         parsed = read_options(name, options, FileOptions)
         roots = _read_roots(name, parsed.roots)
-        trash_ms = read_trash_ms(name, parsed.trash)
-        try:
-            floor = parse_free_space_minimum(parsed.free_space_min)
-        except ValueError as error:
-            raise HandlerSettingsError(name, "free_space_min", "is not a size or a percentage", str(error)) from None
+        retentions = {
+            root.name: read_retention(name, parsed.trash, parsed.free_space_min, is_trial=root.configured == trial_root)
+            for root in roots
+        }
         configured.register_paths(name, [root.configured for root in roots])
         return FileHandler(
-            name, roots, real, options=parsed, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor
+            name, roots, real, options=parsed, retentions=retentions, markers=shared, run_blocking=run_blocking
         )
 
     return create_handler
@@ -780,14 +795,6 @@ def list_configured_root_paths(handlers: Iterable[HandlerSettings]) -> list[str]
         table.register_paths(handler.name, handler_paths)
         paths += handler_paths
     return list(dict.fromkeys(paths))
-
-
-def read_trash_ms(handler: str, written: str) -> int:
-    """Parse the option `trash`, and return 0 if there is no trash. Raises `HandlerSettingsError`."""
-    with contextlib.suppress(DurationError):
-        if not written or parse_duration_ms(written) == 0:
-            return 0
-    return read_duration_ms(handler, "trash", written, TRASH_MS_MIN, TRASH_MS_MAX)
 
 
 def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, ...]:

@@ -1,10 +1,13 @@
-"""Decides when trash entries are due, and purges them in short time slices (*turns*). Every node does this.
+"""Decides when trash entries are due, and purges them in short time slices (*turns*).
 
 An entry is purged only when two clocks agree: the wall clock has passed the promised time, and the trash's
 `RunningClock` has counted the whole retention period. So as long as the trash has its `clock` file, a wrong wall clock
 cannot shorten the period, either at trashing or at purging.
 
-A shortage of free space can shorten the period (see floor.py). The oldest entries are then purged first, one at a time.
+A pause of the cleanups keeps an entry beyond that time (see `MayPurge`). A folder whose purge has begun is finished.
+
+A shortage of free space can shorten the period, even during a pause (see floor.py). Every node then purges the oldest
+entries first, one at a time.
 
 Two kinds of scan list the whole trash: a *pass* purges what is due, and a *survey* measures the trash (see survey.py).
 
@@ -17,7 +20,7 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
@@ -66,6 +69,12 @@ BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
 _UNTRUSTED_FILE_ERRNOS = frozenset({errno.ELOOP, errno.EINVAL, errno.EPERM})
 """The error numbers with which `open_regular_file` rejects a link, a special file or another user's file."""
+
+type MayPurge = Callable[[str], bool]
+"""Returns True if a namespace's due entries may be purged, because its cleanups are known not to be paused.
+
+It is called on the purging thread, right before each purge.
+"""
 
 
 def wall_ms() -> int:
@@ -161,7 +170,7 @@ class Purger:
         self._turn_ends_s = 0.0
         self._descent = Descent()
 
-    def run_time_slice(self, root: int) -> float:
+    def run_time_slice(self, root: int, may_purge: MayPurge = lambda _namespace: True) -> float:
         """Purge and measure for about `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
         self._turn_ends_s = time.monotonic() + TURN_S_MAX
         try:
@@ -172,7 +181,7 @@ class Purger:
                     self._next_clock_ms = now_ms + min(CLOCK_EVERY_S * 1_000, self.period_ms or math.inf)
                 self._purge_for_free_space(trash)
                 self._measure_trash(trash, now_ms)
-                self._purge_due_entries(trash, now_ms)
+                self._purge_due_entries(trash, now_ms, may_purge)
         except FileNotFoundError:
             self.space = replace(self.space, trash_entries=0, trash_bytes=0)
         finally:
@@ -266,23 +275,23 @@ class Purger:
             self._size = survey.size
             self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.file_bytes)
 
-    def _purge_due_entries(self, trash: Trash, now_ms: int) -> None:
+    def _purge_due_entries(self, trash: Trash, now_ms: int, may_purge: MayPurge) -> None:
         if self._pass is None and now_ms >= self._next_ms:
             latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or math.inf)
             self._pass = _Pass(trash.shards(), latest_ms)
             self.space = replace(self.space, purge_problem="")
-        if self._pass is not None and self._continue_scan(trash, self._pass, now_ms):
+        if self._pass is not None and self._continue_scan(trash, self._pass, now_ms, may_purge):
             self._next_ms = max(self._pass.next_ms, now_ms + _compute_pause_after_scan_ms(self._pass.listing_s))
             self._pass = None
 
-    def _continue_scan(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
+    def _continue_scan(self, trash: Trash, current: _Pass, now_ms: int, may_purge: MayPurge) -> bool:
         """Continue a scan for due entries until the time slice ends. Return True if the scan is complete."""
         while (current.due or current.shards) and self._has_time_left():
             name = current.due.pop() if current.due else current.shards.pop()
             try:
                 with trash.shard(name) as shard:
                     if NAME.fullmatch(name):
-                        self._purge_if_expired(shard, name, current, now_ms)
+                        self._purge_if_expired(shard, name, current, now_ms, may_purge)
                     else:
                         self._collect_due_entries(shard, current, now_ms)
             except StoppedError:
@@ -304,7 +313,8 @@ class Purger:
                 current.next_ms = min(current.next_ms, due_ms)
         current.listing_s += time.thread_time() - started_s
 
-    def _purge_if_expired(self, shard: Shard, name: str, current: _Pass, now_ms: int) -> None:
+    def _purge_if_expired(self, shard: Shard, name: str, current: _Pass, now_ms: int, may_purge: MayPurge) -> None:
+        started_s = time.thread_time()
         key, _, part = name.partition(".")
         if part in ("", RESTORED):
             with shard.locked():
@@ -315,8 +325,11 @@ class Purger:
             pass  # Without its metadata, the entry's purge time is unknown. An operator sees it in `trash list`.
         elif (left_ms := note.until_ms - wall_ms()) > 0:
             current.next_ms = min(current.next_ms, now_ms + left_ms)
-        else:
+        elif may_purge(note.namespace):
             self._purge_entry(shard, name)
+        else:
+            current.next_ms = now_ms
+            current.listing_s += time.thread_time() - started_s
 
     def _purge_entry(self, shard: Shard, name: str) -> None:
         """Permanently delete one trash entry. Stop when the time slice ends, but not before one file has been removed.

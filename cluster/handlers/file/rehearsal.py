@@ -12,6 +12,8 @@ import contextlib
 import os
 import secrets
 import shutil
+from collections.abc import Callable
+from functools import partial
 
 from garbagetruck.base import pods
 from garbagetruck.base.hosts import HOST_FILE
@@ -22,6 +24,7 @@ from garbagetruck.cluster.handlers.file.trash import Note, find_trash_problem, o
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, closing, open_directory, rename_no_replace
 
 PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
+WITHOUT_TRASH = 'only the trash needs this, so to delete files for good instead, set `trash = "0s"`'
 _SPELLINGS = (("a", "A"), ("a", "a."), ("\u00e9", "\u00c9"), ("\u00e9", "e\u0301"))
 """Pairs of file names that some file systems treat as the same name.
 
@@ -85,27 +88,31 @@ def run_trial_cleanup(real: str, folder: int, owner: int | None, *, with_trash: 
 
     `owner` is the user id that owns new files in the root.
     """
-    problem = spelling_problem(real)
-    if not problem and with_trash:
-        problem = find_trash_problem(real, owner)
-    if problem:
+    problem = spelling_problem(real) or _try_steps(real, folder, _rename_and_delete)
+    if problem or not with_trash:
         return problem
-    first = generate_probe_file_name()
-    second = generate_probe_file_name()
+    problem = find_trash_problem(real, owner) or _try_steps(real, folder, partial(_trash_and_purge, owner=owner))
+    return problem and f"{problem}; {WITHOUT_TRASH}"
+
+
+def _try_steps(real: str, folder: int, steps: Callable[[int, str, str], None]) -> str | None:
+    """Call `steps` with the root, the name of a new probe file and an unused name. Return why it failed, or None."""
+    file = generate_probe_file_name()
     try:
-        _create_empty_file(folder, first)
-        if with_trash:
-            _trash_and_purge(folder, first, second, owner)
-        else:
-            rename_no_replace(folder, first.encode(), second.encode())
-            os.unlink(second, dir_fd=folder)
+        _create_empty_file(folder, file)
+        steps(folder, file, generate_probe_file_name())
     except OSError as error:
         if error.errno not in NO_ROOM:
             return f"a trial cleanup in the root {real} failed: {error.strerror}; {_advise_on_trial(real, error)}"
     finally:
         with contextlib.suppress(OSError):
-            os.unlink(first, dir_fd=folder)
+            os.unlink(file, dir_fd=folder)
     return None
+
+
+def _rename_and_delete(folder: int, file: str, new_name: str) -> None:
+    rename_no_replace(folder, file.encode(), new_name.encode())
+    os.unlink(new_name, dir_fd=folder)
 
 
 def _advise_on_trial(real: str, error: OSError) -> str:

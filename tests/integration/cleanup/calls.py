@@ -60,8 +60,11 @@ async def clean(
 
 @asynccontextmanager
 async def file_handler(root: Path, **options: object) -> AsyncIterator[FileHandler]:
-    """A started `file` handler; each stands for a process of its own, with its own descriptors and locks."""
-    handler = make_file_handler_factory(run_directly)({"roots": [str(root)], **options}, "file")
+    """A started `file` handler; each stands for a process of its own, with its own descriptors and locks.
+
+    It has a trash only if `options` ask for one.
+    """
+    handler = make_file_handler_factory(run_directly)({"roots": [str(root)], "trash": "0s", **options}, "file")
     await handler.start()
     try:
         yield handler

@@ -70,7 +70,7 @@ def no_room(number=errno.ENOSPC, *, renames=False):
 async def node(root, **options):
     """A handler that knows its cluster, once it has its lock."""
     handler = make_file_handler_factory(run_directly, Markers(cluster_id=CLUSTER_ID))(
-        {"roots": [str(root)], **options}, "file"
+        {"roots": [str(root)], "trash": "0s", **options}, "file"
     )
     await handler.start()
     try:

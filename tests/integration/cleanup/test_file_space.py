@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -158,6 +159,18 @@ async def test_the_oldest_go_until_the_floor_is_met(disk, monkeypatch, nodes):
     assert disk.turns(*purgers) == NAMES[3:]
     assert sorted(path for each in purgers for _, path in each.take_early_deletions()) == NAMES[:3]
     assert sum(each.space.purged_bytes for each in purgers) == 3 * UNIT
+
+
+async def test_i21_only_the_floor_purges_while_cleanups_are_paused(disk, monkeypatch):
+    await disk.throw_away(*"abcdefghij", trash="1s")
+    disk.now_ms += 86_400_000
+    monkeypatch.setattr(purging, "wall_ms", lambda: 2**50)
+    purger = keeping_free(5)
+    monkeypatch.setattr(purger, "run_time_slice", partial(purger.run_time_slice, may_purge=lambda _: False))
+    assert len(disk.turns(purger)) == 10
+    disk.others = 8
+    assert len(disk.turns(purger)) == 7
+    assert disk.turns(keeping_free(5)) == []
 
 
 async def test_a_long_pause_does_not_delay_the_floor(tmp_path, disk, monkeypatch):

@@ -45,7 +45,7 @@ def mount_fuse(root, *options):
 
 
 def unstarted(root, **options):
-    return make_file_handler_factory(run_directly)({"roots": [str(root)], **options}, "file")
+    return make_file_handler_factory(run_directly)({"roots": [str(root)], "trash": "0s", **options}, "file")
 
 
 def fails_alone(result):

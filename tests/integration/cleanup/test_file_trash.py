@@ -30,6 +30,7 @@ from garbagetruck.v1 import worker_pb2
 from tests.integration.cleanup.calls import DELETED, call_of, clean, descriptors_in, file_handler
 from tests.integration.cleanup.processes import NODE, STRANGER, Crash, as_user, crash_after
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
+from tests.support.waiting import eventually
 
 DAY_MS = 86_400_000
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
@@ -66,6 +67,38 @@ async def call_for(handler, path, **changes):
 # -- Moving ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("options", "days", "has_floor"),
+    [({}, 7, True), ({"free_space_min": "0"}, 7, False), ({"trash": "30d"}, 30, False), ({"trash": "0s"}, 0, False)],
+)
+async def test_i21_a_root_has_a_trash_with_a_floor_by_default(root, monkeypatch, options, days, has_floor):
+    monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
+    write(root, "42")
+    async with file_handler(root, **{"trash": "", **options}) as handler:
+        result = await clean(handler, "42")
+        await eventually(handler.list_space)
+        assert (handler.list_space()[0].floor_bytes > 0) == has_floor
+    assert round(((result.trash_until_s or time.time()) - time.time()) / 86_400) == days
+
+
+async def test_i21_a_disk_without_room_for_the_trash_is_logged_at_the_start(root, monkeypatch):
+    monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
+    with structlog.testing.capture_logs() as log:
+        async with file_handler(root, trash="", free_space_min="99.999%"):
+            await eventually(lambda: any(each["event"] == "trash_has_no_room" for each in log))
+
+
+def test_i21_a_root_in_which_only_the_trash_fails_is_refused(root, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(trash, "move", refuse)
+    make = make_file_handler_factory(run_directly)
+    (problem,) = make({"roots": [str(root)]}, "file").check()
+    assert 'trash = "0s"' in problem
+    assert make({"roots": [str(root)], "trash": "0s"}, "file").check() == []
+
+
 async def test_file_moves_to_private_trash(root, leader):
     write(root, "a/b/42")
     result = await clean(leader, "a/b/42")
@@ -77,8 +110,8 @@ async def test_file_moves_to_private_trash(root, leader):
     assert descriptors_in(root) == 1, "only the root's lock stays open"
 
 
-@pytest.mark.parametrize("options", [{}, {"trash": "0s"}])
-async def test_the_trash_is_off_by_default(root, options):
+@pytest.mark.parametrize("options", [{"trash": "0"}, {"trash": "0s"}])
+async def test_the_trash_can_be_turned_off(root, options):
     write(root, "42")
     async with file_handler(root, **options) as handler:
         assert await clean(handler, "42") == DELETED
@@ -498,6 +531,22 @@ async def test_i13_erasure_from_unreadable_trash_fails(public_root, closed):
             for each in filter(Path.is_dir, public_root.glob(trash.TRASH + closed)):
                 each.chmod(0)
             assert (await leader.clean(erasure)).verdict is Verdict.FAILED
+
+
+@needs_root
+async def test_i21_the_default_trash_shows_another_user_nothing(public_root):
+    before = os.umask(0)
+    try:
+        with as_user(NODE):
+            write(public_root, "private/42").parent.chmod(0o700)
+            await throw_away(public_root, "private/42", trash="")
+    finally:
+        os.umask(before)
+    note, entry = traces(public_root)
+    with as_user(STRANGER):
+        for look in (entry.read_text, note.readlink, entry.parent.iterdir, (public_root / trash.TRASH).iterdir):
+            with pytest.raises(PermissionError):
+                look()
 
 
 @needs_root

@@ -169,7 +169,9 @@ def register(name, handler, **settings):
 
 
 def register_files(root, name="file", **options):
-    settings = HandlerSettings(name=name, kind="file", options={"roots": [str(root)], "directories": True, **options})
+    settings = HandlerSettings(
+        name=name, kind="file", options={"roots": [str(root)], "directories": True, "trash": "0s", **options}
+    )
     return build_registry([settings], run_blocking=run_blocking).handlers[0]
 
 
