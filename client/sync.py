@@ -327,7 +327,8 @@ class SyncSession(SyncWrapper[Session]):
                 grace: The time between the end of the last lease and the cleanup. The default is the namespace's.
                 labels: Key-value labels for the lease.
                 keep_resource: Whether to make the resource permanent if the block completes without an exception. If
-                    that keep fails, the lease stays until you `release` it or the session ends.
+                    that keep fails, the lease stays until you `release` it or the session ends. A target that was there
+                    before the block becomes permanent at once, so that a failure deletes only what is new.
                 existing: Whether to require that the resource already exists or was kept. Readers should pass True.
                 unkeep: Whether to make kept targets temporary again. "all" also ends keeps under other names.
 

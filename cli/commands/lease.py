@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import batched
@@ -179,7 +179,7 @@ def acquire(
         return
 
     async def acquire_lease(truck: Truck) -> shapes.Fields:
-        lease, _ = await _acquire_lease_and_print_warnings(truck, invocation, resource, **lease_options)
+        lease = await _acquire_lease_and_print_warnings(truck, invocation, resource, truck.acquire, **lease_options)
         return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
@@ -209,18 +209,24 @@ def _acquire_existing_resources(invocation: Invocation, names: list[str], **leas
 
 
 async def _acquire_lease_and_print_warnings(
-    truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **lease_options: Any
-) -> tuple[Lease, LeaseRequest]:
-    """Acquire a lease, and print any warnings about it. Return the lease and the request that created it."""
+    truck: Truck,
+    invocation: Invocation,
+    resource: str,
+    acquire: Callable[..., Awaitable[Lease]],
+    *,
+    hosting: Hosting,
+    **lease_options: Any,
+) -> Lease:
+    """Acquire a lease with `acquire`, which has the arguments of `Truck.acquire`, and print any warnings about it."""
     if hosting.host:
         lease_options["cleanup"] = (await hosting.fetch_handlers(truck)).add_host_parameter(lease_options["cleanup"])
     try:
-        lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
+        lease = await acquire(resource, request_id=invocation.request_id, **lease_options)
     except ResourceNotFound:
         await warn_if_name_is_target(truck, resource, "lease")
         raise
     if not lease_options["cleanup"] and not lease_options["existing"]:
-        # Nothing renews the lease yet, so this may take only a small part of its TTL.
+        # Nothing may be renewing the lease, so this may take only a small part of its TTL.
         timeout_s = min(invocation.timeout_s, lease.record.ttl_ms / 1_000 * WARNING_SHARE_OF_TTL)
         await warn_if_name_is_target(truck, resource, "lease", timeout=timeout_s)
     erase = format_erasing_advice(with_resource_context(invocation, resource, lease_options["cleanup"] or ()))
@@ -232,7 +238,7 @@ async def _acquire_lease_and_print_warnings(
         )
     if lease.contains_kept:
         print_note(f"Warning: {leases.format_contains_kept_warning(lease)}. {erase}")
-    return lease, LeaseRequest(resource=resource, **lease_options)
+    return lease
 
 
 @command(
@@ -463,7 +469,7 @@ def _print_lease_results(
     examples=[
         "garbagetruck lease exec uploads/42 --ttl 30s --cleanup file:path=uploads/42 -- ./make-thumbnail",
         "garbagetruck lease exec uploads/42 --ttl 30s --existing -- ./scan-for-viruses",
-        "garbagetruck lease exec scratch/7 --ttl 30s --cleanup file:path=scratch/7 --resume -- ./long-job",
+        "garbagetruck lease exec scratch/7 --ttl 30s --cleanup file:path=scratch/7 -- ./long-job",
         "garbagetruck lease exec builds/7 --ttl 10s --cleanup file:path=7.tar --keep-resource -- ./build 7.tar",
         "garbagetruck lease exec TICKET -- sh -c 'wc -l \"$GARBAGETRUCK_PATH\"'",
     ],
@@ -483,24 +489,25 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     ] = None,
     keep_resource: Annotated[
         bool,
-        typer.Option("--keep-resource", description="When COMMAND succeeds, keep the resource: it is never cleaned."),
+        typer.Option(
+            "--keep-resource",
+            description="When COMMAND succeeds, keep the resource for good. What was there before stays even if it fails.",
+        ),
     ] = False,
-    kill_after: Annotated[
-        int, duration_option(description="Time between SIGTERM and SIGKILL. --grace should be longer.")
-    ] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
+    kill_after: Annotated[int, duration_option(description="Time between SIGTERM and SIGKILL.")] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool,
         typer.Option("--pass-credentials", description="Let COMMAND call the cluster with your token or certificate."),
     ] = False,
-    resume: Annotated[
-        bool, typer.Option("--resume", description="Keep COMMAND running during an outage of the cluster.")
+    resume: Annotated[  # noqa: ARG001  # it asks for what the command always does
+        bool, typer.Option("--resume", description="Keep COMMAND running during an outage, as is the default.")
     ] = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and then release it.
 
     COMMAND starts only once the lease is held. Its environment has GARBAGETRUCK_LEASE_ID, GARBAGETRUCK_FENCING_TOKEN,
-    GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
-    its TTL. A lease is not a lock: a second COMMAND can run at the same time.
+    GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. COMMAND keeps running during an outage of
+    the cluster. A lease is not a lock: a second COMMAND can run at the same time.
 
     If RESOURCE is a ticket and there is no --cleanup, the ticket's file is protected while COMMAND runs, and the ticket
     stays valid. COMMAND finds the file's path or URL in GARBAGETRUCK_PATH. If the file is gone, the exit code is 4.
@@ -524,15 +531,10 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     lease_options = invocation.build_acquire_options(ttl)
 
     async def run_under_lease(truck: Truck) -> int:
-        leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource, resume)
-
-        async def acquire_first_lease() -> Lease:
-            lease, leased.asked = await _acquire_lease_and_print_warnings(
-                truck, invocation, resource, renewed=True, **lease_options
-            )
-            return lease
-
-        return await leased.run(acquire_first_lease())
+        leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource)
+        return await leased.run(
+            _acquire_lease_and_print_warnings(truck, invocation, resource, leased.enter, **lease_options)
+        )
 
     raise typer.Exit(run_with_client(allow_unusable_token(invocation), run_under_lease, fresh_ids=True))
 
@@ -540,7 +542,7 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
 def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_ms: int | None, **options: Any) -> int:
     """Run the command while protecting the ticket's file, as the client's `use` does. Return the exit code.
 
-    `options` are passed to `TicketCommand`. A ticket always implies --existing and --resume.
+    `options` are passed to `TicketCommand`. A ticket always implies --existing.
     """
     if invocation.request_id:
         problem = "has no effect with a ticket, because every run takes a lease of its own; leave it out"

@@ -179,6 +179,8 @@ def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, req
             )
         case errors.DeadlineExceeded():
             return f"are the nodes at {invocation.endpoints} up? If they are, raise --timeout"
+        case errors.PermissionDenied() if "served" in error.metadata:
+            return ""  # no token helps, and the message has the remedy
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.has_credentials:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
     if error.reason == "STORAGE_ABSENT" and error.advice:

@@ -3,7 +3,7 @@
 Its parent process is `lease exec`, `run` or `worker`, and talks to it over a socket. The guardian:
 
 - starts the command, forwards signals to it, and reports signals that were sent to it directly;
-- terminates all of the command's processes on request, or when the deadline passes without being extended;
+- terminates all of the command's processes on request, or when the deadline passes;
 - kills them as soon as the socket to the parent closes, unless the parent has sent `LINGER` or `SAFE_UNTIL`.
 
 Invariant: unless the parent sends `DISMISS` or `ABORT`, or the socket closes, the guardian exits only after the
@@ -78,8 +78,6 @@ class Order(IntEnum):
 
     SIGNAL = auto()
     """Send the given signal to the command."""
-    DEADLINE = auto()
-    """Set the time, in milliseconds on `CLOCK`, until which the command may run."""
     END = auto()
     """Send SIGTERM to all of the command's processes, and SIGKILL after a delay."""
     DISMISS = auto()
@@ -98,7 +96,7 @@ class Order(IntEnum):
     """Tells the guardian to stop the command gracefully if the socket to the parent closes.
 
     The guardian then acts as for `END`. Without this message, it would kill the command immediately. SIGKILL is still
-    sent no later than the initial deadline plus the kill delay.
+    sent no later than the deadline plus the kill delay.
 
     The argument is the descriptor of a pipe that the command writes to. The guardian drains that pipe once the parent
     is gone.
@@ -123,7 +121,7 @@ class GuardianReport(IntEnum):
     EXITED = auto()
     """The command has exited. The argument is its return code, which is negative if a signal killed it."""
     OVERDUE = auto()
-    """The deadline passed and was not extended in time, so the command is being terminated or was never started."""
+    """The deadline passed, so the command is being terminated or was never started."""
     KILLED = auto()
     """The command did not exit after SIGTERM, so the process that supervises it is sending SIGKILL."""
     SENT_TO_ALL = auto()
@@ -142,13 +140,13 @@ def now_ms() -> int:
 
 
 def build_guardian_argv(
-    line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
+    line: int, deadline_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
 ) -> list[str]:
     """Build the command line of a guardian: a process that runs and supervises `argv`.
 
-    The guardian talks to its parent over the socket `line`. After the deadline, it waits `patience_ms` for a new
-    deadline before it sends SIGTERM. SIGKILL follows `kill_after_ms` later. `signals` is empty, or has two sets: the
-    signals that are initially ignored in the command, and those that are initially blocked.
+    The guardian talks to its parent over the socket `line`. At the deadline it sends SIGTERM, and SIGKILL follows
+    `kill_after_ms` later. `signals` is empty, or has two sets: the signals that are initially ignored in the command,
+    and those that are initially blocked.
 
     If the guardian is started as the leader of a process group, the command gets its own group too. Otherwise the
     command joins the caller's group.
@@ -156,11 +154,11 @@ def build_guardian_argv(
     program = ("lease", "guardian", "--") if IS_FROZEN else ("-I", "-S", __file__)
     signal_sets = signals or ((), ())
     masks = [sum(1 << number for number in each) for each in signal_sets]
-    return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms, *masks)), *argv]
+    return [sys.executable, *program, *map(str, (line, deadline_ms, kill_after_ms, *masks)), *argv]
 
 
-def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
-    line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, ignored: int, blocked: int, argv: list[str]
+def main(  # the arguments of `build_guardian_argv`
+    line: int, deadline_ms: int, kill_after_ms: int, ignored: int, blocked: int, argv: list[str]
 ) -> None:
     """Run the command, and return when all of its processes have exited, or when the parent sends `DISMISS`."""
     own_group = os.getpgrp() == os.getpid()
@@ -171,7 +169,7 @@ def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
     early = signal.sigpending() & (STOP_REQUESTS - _signals_in_mask(ignored | blocked))
     if early:  # a stop request arrived before the command exists, so the command is not started
         sys.exit(SIGNAL_BASE + min(early))
-    if not patience_ms and now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
+    if now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
         _report_to_parent(line, GuardianReport.OVERDUE)
         return
     watched = PASSED_ON - FAULTS if _set_process_name() else FROM_THE_TERMINAL
@@ -189,7 +187,7 @@ def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
     except OSError as error:
         _report_to_parent(line, GuardianReport.FAILED, error.errno or 1)
         return
-    guardian = Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group)
+    guardian = Guardian(line, command.pid, deadline_ms, kill_after_ms, own_group=own_group)
     if not own_group:
         guardian.detach_from_shell_job(watched)
     _report_to_parent(line, GuardianReport.STARTED, command.pid)
@@ -199,15 +197,12 @@ def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
 class Guardian:
     """Supervises a running command."""
 
-    def __init__(
-        self, line: int, pid: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, *, own_group: bool
-    ) -> None:
+    def __init__(self, line: int, pid: int, deadline_ms: int, kill_after_ms: int, *, own_group: bool) -> None:
         self._socket_fd = line
         self._pid = pid
         self._own_group = own_group
         self._sessions = {os.getsid(0), pid}
         """The OS session in which the command started, and the one that it gets if it calls `setsid` itself."""
-        self._patience_ms = patience_ms
         self._kill_after_ms = kill_after_ms
         self._running = True
         self._ending = False
@@ -220,7 +215,7 @@ class Guardian:
         self._kill_by_ms = deadline_ms + kill_after_ms
         self._safe_until_ms = 0
         self._alarm_ms = deadline_ms
-        self._on_alarm = self._wait_for_new_deadline
+        self._on_alarm = self._terminate_overdue_command
         self._job_watcher = 0
 
     def detach_from_shell_job(self, watched: frozenset[int]) -> None:
@@ -307,9 +302,6 @@ class Guardian:
                 self._safe_until_ms = number
             case _ if self._ending:
                 pass
-            case Order.DEADLINE:
-                self._alarm_ms = number
-                self._on_alarm = self._wait_for_new_deadline
             case Order.END:
                 self._terminate_all_processes()
             case Order.DISMISS:
@@ -320,15 +312,6 @@ class Guardian:
         while self._signal_all(signal.SIGKILL):  # repeat, because a process may have just forked
             time.sleep(POLL_S)
             self._reap_exited_children()
-
-    def _wait_for_new_deadline(self) -> None:
-        """Give the parent `patience_ms` more to extend a deadline that has passed.
-
-        The wait is counted from now and not from the deadline, because the parent may have been suspended together with
-        this process.
-        """
-        self._alarm_ms = now_ms() + self._patience_ms
-        self._on_alarm = self._terminate_overdue_command
 
     def _terminate_overdue_command(self) -> None:
         _report_to_parent(self._socket_fd, GuardianReport.OVERDUE)
@@ -482,4 +465,4 @@ def _report_to_parent(line: int, report: GuardianReport, number: int = 0) -> Non
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:7]), sys.argv[7:])  # type: ignore[arg-type, call-arg]  # six numbers
+    main(*map(int, sys.argv[1:6]), sys.argv[6:])  # type: ignore[arg-type, call-arg]  # five numbers

@@ -1,34 +1,37 @@
-"""Runs the command of `garbagetruck lease exec` while holding its lease.
+"""Runs the command of `garbagetruck lease exec` while holding its lease in a session.
 
+- The command runs on through an outage. The lease counts as lost only when the cluster reports that.
 - If the lease is lost, or the command exits after a stop signal, all of the command's processes are terminated. The
-  lease is renewed until they have exited (I15). A separate supervising process (the guardian) also terminates them if
-  this process is killed, or is suspended past the deadline.
-- The lease is released at the end. If that fails, or a signal interrupts the acquire, the reason is printed.
-- With --resume, the command starts only after the cluster has been asked for a second lease, which protects the
-  resource during an outage (`second_lease.py`).
+  lease is renewed until they have exited (I15). The guardian also terminates them if this process is killed.
+- If the keep fails, the lease is not released but expires, unless an erasure waits for it.
 """
 
 import asyncio
-from dataclasses import dataclass, field, replace
+import logging
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any, override
 
+from garbagetruck.cli.calling import Notes
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.cli.output.render import print_note
-from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, Order
-from garbagetruck.cli.processes.lease_holding import RENEW_SHARE, Holding
-from garbagetruck.cli.processes.second_lease import SecondLease
 from garbagetruck.cli.processes.wrapped_command import WrappedCommand
 from garbagetruck.client import Lease, LeaseRequest
+from garbagetruck.client.connection.failures import is_being_erased
+from garbagetruck.client.errors import GarbageTruckError, LeaseLost, PermissionDenied, Refused, Unauthenticated
+from garbagetruck.client.session import heartbeat, holdings, recovery, registration
 
-PATIENCE_MS = 1_000
-"""With --resume, how long the supervising process (guardian) waits for a new deadline before it stops the command.
+POLL_S = 0.1
+"""How often to check for a stop signal while a keep request is waiting for the cluster."""
 
-The wait begins when the old deadline has passed.
-"""
-SIGN_OF_LIFE_S = 0.5
-"""With --resume, how often a new deadline is sent to the process (guardian) that supervises the command."""
+heartbeat.logger.addHandler(Notes("Warning: "))
+registration.logger.addHandler(Notes("Warning: "))
+holdings.logger.addHandler(logging.NullHandler())  # the command itself reports a failed keep
+recovery.logger.addHandler(logging.NullHandler())  # and a lost lease
 
 
 @dataclass
@@ -40,6 +43,7 @@ class ExecCommand[LeaseT: Lease | None](WrappedCommand[LeaseT]):
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._keep_failure: Exception | None = None
         # A shell script starts background jobs with SIGINT and SIGQUIT ignored, but may still send them to stop a job.
         self.inherited = replace(self.inherited, ignored=self.inherited.ignored - FROM_THE_TERMINAL)
 
@@ -58,120 +62,93 @@ class ExecCommand[LeaseT: Lease | None](WrappedCommand[LeaseT]):
         is_normal = returncode >= 0 and not self._stop_requests and not self._loss
         command.send_order(Order.DISMISS if is_normal else Order.END)
 
+    async def _wait_for_keep(self, keep: Coroutine[Any, Any, object], name: str) -> int:
+        """Run the call that makes the resource permanent, and return the exit code.
+
+        During an outage, wait until the cluster answers or a stop signal arrives.
+        """
+        loop = asyncio.get_running_loop()
+        stop_requests = self._stop_requests
+        warning = f"Warning: {name} is not kept yet; waiting for the cluster"
+        warning_timer = loop.call_later(self.invocation.timeout_s, print_note, warning)
+        keeping = asyncio.create_task(keep)
+        try:
+            while not keeping.done() and self._stop_requests == stop_requests:
+                await asyncio.wait({keeping}, timeout=POLL_S)
+        finally:
+            warning_timer.cancel()
+            keeping.cancel()
+            await asyncio.wait({keeping})
+        if keeping.cancelled():
+            print_note(f"Error: it is unknown whether {name} was kept, because a signal ended the wait for the cluster")
+            return Exit.UNREACHABLE
+        try:
+            keeping.result()
+        except GarbageTruckError as error:
+            self._keep_failure = error
+            if isinstance(error, LeaseLost):
+                self._loss = error.message
+            print_note(f"Error: {name} could not be kept and may be cleaned: {error.message}")
+            return exit_code(error)
+        except OSError as error:
+            print_note(f"Error: {name} could not be written to the disk, so it is not kept and may be cleaned: {error}")
+            return Exit.REFUSED
+        return Exit.DONE
+
 
 @dataclass
 class LeasedCommand(ExecCommand[Lease]):
-    """Runs the command of `lease exec RESOURCE`, under a lease that is renewed directly and not through a session."""
+    """Runs the command of `lease exec RESOURCE`."""
 
-    resume: bool = False
-    asked: LeaseRequest = field(default_factory=lambda: LeaseRequest(resource=""))
-    """The original lease request, which is needed to acquire the lease again. Set it when the lease is acquired."""
+    async def enter(self, resource: str, *, holder: str, ttl: float, **terms: Any) -> Lease:
+        """Open a session, and take the lease in it. `terms` are further fields of `LeaseRequest`."""
+        try:
+            self._session = await self.truck.session(holder=holder, ttl=ttl)
+        except PermissionDenied, Unauthenticated:
+            # Only a refused call that names the resource has the cluster put a hold on it (I12).
+            with suppress(GarbageTruckError):
+                await self.truck.acquire(resource, holder=holder, ttl=ttl, existing=True)
+            raise
+        # Request ids are per holder. Without a holder they would be per session, and not stop a repeated run.
+        asked = LeaseRequest(
+            resource=resource, holder=self._session.holder, keeps_on_success=self.keep_resource, **terms
+        )
+        self._block = self._session.block(asked)
+        try:
+            return await self._block.__aenter__()
+        except Refused:
+            await self._close_session()
+            raise
 
     @override
     async def _run_holding_lease(self, lease: Lease) -> int:
-        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume, self.asked, self._on_lease_change)
-        self._holding = holding
-        self._second = SecondLease(holding)
-        self._tasks = [asyncio.create_task(holding.renew())]
-        code = None
-        try:
-            if self.resume:
-                code = await self._acquire_second_lease_and_run()
-            else:
-                code = await self._run_command(lease, self._termination_deadline_ms())
-        finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.wait(self._tasks)
-            # Release the leases even after an error or a cancellation.
-            failed = await self._release(keep=self.keep_resource and code == 0)
-        for task in self._tasks:
-            if not task.cancelled():
-                task.result()
-        return code if failed is None else failed
+        code = await self._run_command(lease)
+        if self.keep_resource and code == 0:
+            code = await self._wait_for_keep(self._session.release(lease, keep_resource=True), lease.resource)
+            if code != Exit.DONE and not is_being_erased(self._keep_failure):
+                return code
+        return await self._release(lease) or code
 
-    async def _acquire_second_lease_and_run(self) -> int:
-        """Acquire the extra lease that protects the resource during an outage, and then run the command.
-
-        The command is not started if a signal has arrived, or if the main lease has been lost.
-        """
-        starting = asyncio.create_task(self._second.start())
-        either: set[asyncio.Future[Any]] = {starting, self._first_signal}
+    async def _release(self, lease: Lease) -> Exit | None:
+        """Release the lease, and close the session. Return an exit code if the lease turns out to have been lost."""
+        problem = "the cluster did not answer"
         try:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            starting.cancel()
-            await asyncio.wait({starting})
-        if not starting.cancelled():
-            starting.result()
-        lease = self._holding.lease
-        if loss := self._holding.loss:
-            print_note(f"Error: the lease on {lease.resource} was lost before the command was started: {loss}")
+            await self._block.__aexit__(None, None, None)
+        except LeaseLost:
+            if not self._loss:
+                print_note(
+                    f"Error: the lease on {lease.resource} was lost before it could be released: {lease.lost.reason}"
+                )
+            await self._close_session()
             return Exit.PRECONDITION
-        self._tasks.append(asyncio.create_task(self._second.watch()))
-        return await self._run_command(lease, self._termination_deadline_ms(), PATIENCE_MS)
+        except GarbageTruckError as error:
+            problem = error.message
+        if lease.lost.is_given_back:
+            await self._close_session()
+        else:
+            print_note(f"Warning: the lease could not be released and ends after its TTL: {problem}")
+        return None
 
-    async def _release(self, *, keep: bool) -> int | None:
-        """Release the command's main lease, and then the extra lease of --resume.
-
-        Return an exit code if the resource could not be kept, or if the main lease turns out to have been lost.
-        The order matters. After a network outage, the extra lease is the resource's only protection until the main
-        lease has been acquired again.
-        """
-        before = self._stop_requests
-        try:
-            if keep:
-                return await self._holding.keep(give_up=lambda: self._stop_requests > before)
-            return await self._holding.release()
-        finally:
-            await self._second.close()
-
-    @override
-    def _on_start(self, command: Command) -> None:
-        super()._on_start(command)
-        self._send_deadline_periodically()
-
-    @override
-    def _on_exit(self, command: Command, returncode: int) -> None:
-        self._holding.check_deadline()
-        super()._on_exit(command, returncode)
-
-    @override
-    def _on_lease_lost(self, reason: str) -> None:
-        super()._on_lease_lost(reason)
-        self._holding.mark_lost(reason)
-
-    def _on_lease_change(self) -> None:
-        self._second.on_first_lease_change()
-        self._send_deadline_or_terminate()
-
-    def _send_deadline_periodically(self) -> None:
-        """Send the current deadline to the guardian, the process that terminates the command when the deadline passes.
-
-        With --resume, repeat this periodically while the command runs.
-        """
-        self._send_deadline_or_terminate()
-        if self.resume and self._command is not None:
-            asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._send_deadline_periodically)
-
-    def _send_deadline_or_terminate(self) -> None:
-        """Send the new deadline to the process that supervises the command (the guardian).
-
-        If the lease is lost, have that process terminate the command instead.
-        """
-        if self._holding.loss:
-            self._on_lease_lost(self._holding.loss)
-        elif self._command is not None:
-            self._command.send_order(Order.DEADLINE, self._termination_deadline_ms())
-
-    def _termination_deadline_ms(self) -> int:
-        """Return the time at which the command must be terminated, which is normally when the lease expires.
-
-        With --resume, the command must survive an outage, so the deadline is always at least two thirds of the TTL
-        away. Two thirds of the TTL is also how long this process can be suspended without losing the lease, when there
-        is no outage.
-        """
-        now_ms = guardian.now_ms()  # the clock is read first, so that a pause here only makes the deadline earlier
-        lease = self._holding.lease
-        stall_ms = max(PATIENCE_MS, int(lease.ttl * (1 - RENEW_SHARE) * 1_000)) if self.resume else 0
-        return now_ms + max(stall_ms, int(lease.remaining * 1_000))
+    async def _close_session(self) -> None:
+        with suppress(GarbageTruckError):  # the session is lost already, or expires by itself
+            await self._session.close()

@@ -1,7 +1,7 @@
 """Runs the command of `garbagetruck run` with a leased temporary folder as its TMPDIR.
 
 - The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
-  lost or `run` itself is killed. So the guardian is given no deadline.
+  lost or `run` itself is killed.
 - If `run` is killed, the processes get SIGTERM and a second to clean up, but only while the folder cannot be deleted
   (I1). The guardian holds the folder's lock for that. Without a lock, that second ends before the lease does.
 - A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.
@@ -148,7 +148,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         self._in_foreground = _has_terminal()
         polling = asyncio.create_task(self._poll_for_other_users_processes())
         try:
-            code = await self._run_command(lease, NO_DEADLINE_MS)
+            code = await self._run_command(lease)
         finally:
             polling.cancel()
             if not self._loss:
@@ -193,8 +193,6 @@ class FolderCommand(WrappedCommand[Lease | None]):
     def _on_start(self, command: Command) -> None:
         os.setsid()  # not before the command starts, because it must inherit the shell job's process group
         super()._on_start(command)
-        if lease := self._block.lease:
-            self._terminate_when_lease_is_lost(lease)
         self._tell_how_long_folder_is_safe(command)
 
     def _tell_how_long_folder_is_safe(self, command: Command) -> None:

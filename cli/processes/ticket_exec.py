@@ -1,30 +1,20 @@
 """Runs the command of `garbagetruck lease exec TICKET`, within a `Truck.use` block for that ticket.
 
 - The command starts only after the block has been entered. The ticket itself stays valid.
-- The block's lease counts as lost only when the cluster reports the loss. So the process that supervises the command
-  (the guardian) gets no deadline at which to end it (I15).
 - If the leased path can be locked, the command's processes inherit a separate file lock, which lasts until the last of
   them exits (I18).
 """
 
-import asyncio
 from dataclasses import dataclass
 from typing import Any, override
 
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cli.calling import Notes
-from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.cli.output.render import print_note
-from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.lease_exec import ExecCommand
-from garbagetruck.cli.processes.wrapped_command import NO_DEADLINE_MS
 from garbagetruck.client import Lease
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import blocks, leasing, places, using
-
-POLL_S = 0.1
-"""How often to check for a stop signal while a keep request is waiting for the cluster."""
 
 leasing.logger.addHandler(Notes("Warning: "))
 
@@ -55,7 +45,7 @@ class TicketCommand(ExecCommand[Lease | None]):
             self._reject_impossible_keep()
             code = await self._run_with_lock(lease)
             if self.keep_resource and code == 0:
-                code = await self._make_path_permanent()
+                code = await self._wait_for_keep(self._thing.keep(), str(self._block))
         except BaseException as error:
             await self._block.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -79,38 +69,7 @@ class TicketCommand(ExecCommand[Lease | None]):
         lock = None if lease is None else places.lock_against_deletion(held.place, is_part=held.is_part)
         if lock is not None and lock.descriptor is not None:
             self.pass_fds = [lock.descriptor]
-        return await self._run_command(lease, NO_DEADLINE_MS)
-
-    async def _make_path_permanent(self) -> int:
-        """Make the file or folder permanent, and return the exit code.
-
-        During an outage, wait until the cluster answers or a stop signal arrives.
-        """
-        loop = asyncio.get_running_loop()
-        stop_requests = self._stop_requests
-        warning = f"Warning: {self._block} is not kept yet; waiting for the cluster"
-        warning_timer = loop.call_later(self.invocation.timeout_s, print_note, warning)
-        keeping = asyncio.create_task(self._thing.keep())
-        try:
-            while not keeping.done() and self._stop_requests == stop_requests:
-                await asyncio.wait({keeping}, timeout=POLL_S)
-        finally:
-            warning_timer.cancel()
-            keeping.cancel()
-            await asyncio.wait({keeping})
-        if keeping.cancelled():
-            print_note(
-                f"Error: it is unknown whether {self._block} was kept, because a signal ended the wait for the cluster"
-            )
-            return Exit.UNREACHABLE
-        try:
-            keeping.result()
-        except GarbageTruckError as error:
-            if isinstance(error, LeaseLost):
-                self._loss = error.message
-            print_note(f"Error: {self._block} could not be kept and may be cleaned: {error.message}")
-            return exit_code(error)
-        return Exit.DONE
+        return await self._run_command(lease)
 
     async def _exit_ticket_use_block(self) -> None:
         """Exit the `use` block. Raise `LeaseLost` if the lease was lost and that has not been reported yet."""
@@ -125,9 +84,3 @@ class TicketCommand(ExecCommand[Lease | None]):
     @override
     def _extra_environment(self, lease: Lease | None) -> dict[str, str]:
         return super()._extra_environment(lease) | {"GARBAGETRUCK_PATH": str(self._block)}
-
-    @override
-    def _on_start(self, command: Command) -> None:
-        super()._on_start(command)
-        if lease := self._block.lease:
-            self._terminate_when_lease_is_lost(lease)

@@ -132,7 +132,7 @@ class CommandCleaner:
         with _stderr_pipe() as (reading, stderr, tail):
             try:
                 async with start_guardian(
-                    lambda line: guardian.build_guardian_argv(line, now_ms + allowed_ms, 0, kill_after_ms, self.argv),
+                    lambda line: guardian.build_guardian_argv(line, now_ms + allowed_ms, kill_after_ms, self.argv),
                     self._task_environment(task, allowed_ms),
                     in_foreground=False,
                     pass_fds=[reading] if self.kill_after_ms else [],

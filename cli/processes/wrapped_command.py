@@ -4,7 +4,8 @@ A helper process, the *guardian*, starts the command and ends it when necessary.
 
 - The command starts only after the lease is granted. It inherits the ignored and blocked signals of our caller.
 - From the first acquire onwards, a stop signal either reaches the command or prevents its start.
-- If the lease is lost, all of the command's processes are terminated.
+- If the cluster reports that the lease is lost, all of the command's processes are terminated. An outage is no loss, so
+  the guardian gets no deadline (I15).
 
 In the foreground of a terminal, the command stays in our process group. Otherwise it gets its own group, and signals
 are sent to that group, so that `sh -c "a; b"` does not leave `a` running.
@@ -35,9 +36,6 @@ from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, start_guardian, without_credentials
 from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, SIGNAL_BASE, GuardianReport, Order
 from garbagetruck.client import Lease, Truck
-from garbagetruck.client.lease import NOT_RENEWED
-
-"""The type of the command's lease. It includes None where there may be no lease, as with `run --fallback`."""
 
 SAME_SIGNAL_S = 0.2
 """The time within which the same signal, received by several of our processes, counts as sent only once.
@@ -162,22 +160,24 @@ class WrappedCommand[LeaseT: Lease | None](ABC):
             "GARBAGETRUCK_NAMESPACE": self.invocation.namespace,
         }
 
-    async def _run_command(self, lease: LeaseT, deadline_ms: int, patience_ms: int = 0) -> int:
+    async def _run_command(self, lease: LeaseT) -> int:
         if self._first_signal.done():
             return SIGNAL_BASE + self._first_signal.result()
         if lease is not None:
             self._resource = lease.resource
-        times = (deadline_ms, patience_ms, round(self.kill_after_s * 1_000))
+        kill_after_ms = round(self.kill_after_s * 1_000)
         signals = (self.inherited.ignored, self.inherited.blocked)
         try:
             async with start_guardian(
-                lambda line: guardian.build_guardian_argv(line, *times, self.argv, *signals),
+                lambda line: guardian.build_guardian_argv(line, NO_DEADLINE_MS, kill_after_ms, self.argv, *signals),
                 self._base_environment() | self._extra_environment(lease),
                 in_foreground=self._in_foreground,
                 pass_fds=self.pass_fds,
             ) as command:
                 self._on_start(command)
-                code = await self._wait_for_command(command, is_patient=bool(patience_ms))
+                if lease is not None:
+                    self._terminate_when_lease_is_lost(lease)
+                code = await self._wait_for_command(command)
         except OSError as error:
             sequel = "" if lease is None else "; the lease is released"
             print_note(f"Error: {self.argv[0]} cannot be started: {error.strerror}{sequel}")
@@ -189,7 +189,7 @@ class WrappedCommand[LeaseT: Lease | None](ABC):
             return Exit.PRECONDITION
         return code
 
-    async def _wait_for_command(self, command: Command, *, is_patient: bool) -> int:
+    async def _wait_for_command(self, command: Command) -> int:
         """Wait until the helper process that runs the command (the guardian) has exited.
 
         Return the command's exit code as a shell would report it. Raises `OSError` if the command could not be started.
@@ -207,8 +207,6 @@ class WrappedCommand[LeaseT: Lease | None](ABC):
                 case GuardianReport.EXITED, number:
                     returncode = number
                     self._on_exit(command, number)
-                case GuardianReport.OVERDUE, _:
-                    self._on_lease_lost(f"{NOT_RENEWED}, and this process was stopped" if is_patient else NOT_RENEWED)
                 case GuardianReport.KILLED, _:
                     print_note("the command did not exit after SIGTERM; sending SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:
@@ -231,7 +229,7 @@ class WrappedCommand[LeaseT: Lease | None](ABC):
             command.send_order(Order.SIGNAL, self._first_signal.result())
 
     def _terminate_when_lease_is_lost(self, lease: Lease) -> None:
-        """Terminate the command when this lease, which belongs to a `with` block, is lost."""
+        """Terminate the command when this lease is lost."""
         self._watching = asyncio.create_task(lease.lost.wait())  # the task is cancelled when the event loop ends
         self._watching.add_done_callback(lambda _: self._on_lease_lost(lease.lost.reason))
 

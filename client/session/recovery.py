@@ -4,12 +4,11 @@
 - With `resume`, the resource of a lease whose session expired is *taken back*. The cluster allows that only for the
   same generation, and only if no part of the resource can have been deleted (docs/decisions/0036).
 - In both cases the lease gets a new id and a higher fencing token. The new acquire never sends `unkeep`, because
-  somebody may have kept the target in the meantime.
+  somebody may have kept the target in the meantime. Nor does it send `keeps_on_success`, which would make the job's
+  unfinished file permanent.
 - Any other lease that has ended is marked as lost, and so is a lease that can never be acquired again. With `resume`,
   every refusal that may be temporary is retried (I12).
 - An interrupted recovery can safely be restarted from the beginning.
-
-The module-level functions each decide about one lease. `lease exec` also uses them for its lease, which has no session.
 """
 
 import asyncio
@@ -18,14 +17,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import batched, compress
 
-from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.connection import (
     Incarnation,
     choose_error_to_raise,
-    incarnation_from_error,
     incarnation_from_response,
 )
 from garbagetruck.client.connection.failures import error_from_status
@@ -209,14 +206,6 @@ class Recovery:
         return error
 
 
-def is_after_restore(end: GarbageTruckError, lease: Lease) -> bool:
-    """Return True if the error `end` shows that the cluster was restored from a backup after it granted `lease`.
-
-    This is for leases without a session. A session detects a restore from its heartbeats.
-    """
-    return incarnation_from_error(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
-
-
 def build_replacement_request(
     lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool
 ) -> LeaseRequest | None:
@@ -229,7 +218,14 @@ def build_replacement_request(
     not, because the restore may also have lost the resource, or the record that its target is permanent.
     """
     asked = replace(
-        asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False
+        asked,
+        resource=lease.resource,
+        unkeep=False,
+        generation=0,
+        lost_generation=0,
+        root=None,
+        drawn=False,
+        keeps_on_success=False,
     )
     if isinstance(end, LeaseNotFound) and is_later:
         cleanup = None if lease.kept or lease.contains_kept else asked.cleanup

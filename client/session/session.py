@@ -57,7 +57,6 @@ logger = get_client_logger("session")
     "skip",
     "start",
     "unpause",
-    "wait_for_stream",
 )
 class Session(Openable):
     """A group of leases that the client keeps alive with one heartbeat in the background.
@@ -145,15 +144,6 @@ class Session(Openable):
             How many times this has happened so far.
         """
         return await self._registration.registered_anew(after)
-
-    @on_client_thread
-    async def wait_for_stream(self, within_s: float) -> str:
-        """Wait up to `within_s` seconds until a node has accepted the session's keep-alive stream. For internal use.
-
-        The stream lets the cluster postpone the expiry of the leases if the holder stops sending heartbeats but has not
-        exited. Return "" on success, and otherwise the reason why the cluster will not postpone the expiry.
-        """
-        return await self._registration.stream.wait_until_accepted(within_s)
 
     def note_ticket(self, ticket: str) -> None:
         """Remember a ticket from `hand_over`, to be sent when the session is opened. For internal use.
@@ -273,7 +263,8 @@ class Session(Openable):
             grace: The delay between the end of the last lease and the cleanup. None leaves it to the resource or its
                 namespace.
             labels: Key-value pairs to store with the lease.
-            keep_resource: Make the resource permanent if the body succeeds and the lease is not lost.
+            keep_resource: Make the resource permanent if the body succeeds and the lease is not lost. A target that
+                was there before the block becomes permanent at once, so that a failure deletes only what is new.
             existing: Fail unless the resource already exists or was kept.
             unkeep: Make targets that were kept temporary again. See `Truck.acquire`.
 
@@ -289,11 +280,12 @@ class Session(Openable):
             labels=labels,
             existing=existing,
             unkeep=unkeep,
+            keeps_on_success=keep_resource,
         )
         return Block(self._caller, self._holdings, asked, keep_resource=keep_resource)
 
     def block(self, asked: LeaseRequest) -> Block:
-        """Return a context manager like that of `lease`, for a temporary file or object. For internal use."""
+        """Return a context manager like that of `lease`, for a request with internal fields. For internal use."""
         block = Block(self._caller, self._holdings, asked, keep_resource=False)
         block.skip_fail_fast_check()
         return block

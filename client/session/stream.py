@@ -60,8 +60,6 @@ CUT_SHORT = (
     "its streams keep ending, which the cluster may mistake for the program's exit; remove any proxy timeout on "
     "AttachSession"
 )
-NO_ROOM = "the node has no room for a stream; raise api.streams_max"
-NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"
 
 logger = get_client_logger("session")
 
@@ -86,7 +84,6 @@ class Stream:
         self._similar_streams = 0
         self._last_duration_s = 0.0
         self._warned: set[str] = set()
-        self._has_no_room = False
 
     def ensure_open(self, session_id: str) -> None:
         """Open a stream for this session id with the connection's current node and token, unless such a stream is open.
@@ -111,24 +108,6 @@ class Stream:
                 async with asyncio.timeout_at(self._opened_s + OPEN_S_MAX):
                     await self._answered.wait()
 
-    async def wait_until_accepted(self, within_s: float) -> str:
-        """Wait up to `within_s` seconds until a node has accepted the session's keep-alive stream.
-
-        Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if its
-        heartbeats stop.
-        """
-        until_s = _now_s() + within_s
-        while self._accepted_reader not in self._readers:
-            if self._has_no_room:
-                return NO_ROOM
-            if _now_s() >= until_s:
-                return NO_STREAM
-            self.ensure_open(self._session_id)
-            await self.wait_until_answered()
-            if self._accepted_reader not in self._readers:
-                await asyncio.sleep(RETRY_S_MIN)
-        return ""
-
     async def close(self) -> None:
         self._answered.set()
         self._cancel_readers(except_for=None)
@@ -149,7 +128,6 @@ class Stream:
         self._answered = asyncio.Event()
         self._opened_s = _now_s()
         self._valid_until_s = self._opened_s + UNANSWERED_S_MAX
-        self._has_no_room = False
         reader = asyncio.create_task(self._read_stream(route, self._answered, expects_failure=expects_failure))
         self._readers.add(reader)
         reader.add_done_callback(self._readers.discard)
@@ -194,7 +172,6 @@ class Stream:
             self.reopen_after_failure()
         elif reason == "OVERLOADED":
             self._retry_at_s = _now_s() + NO_ROOM_S
-            self._has_no_room = True
             self._warn_once(f"{REFUSED}: the node has no room; raise api.streams_max")
         elif not expects_failure:  # Failures during an outage must not increase the backoff.
             self._retry_at_s = _now_s() + self._backoff.next_s()

@@ -1,4 +1,4 @@
-"""One table of situations in which a holder comes back, for Python, Node.js and `lease exec --resume` (I12, I15).
+"""One table of situations in which a holder comes back, for Python, Node.js and `lease exec` (I12, I15).
 
 The API, the commit queue and the machine are real. A test moves cluster time, so that a lease expires at once.
 """
@@ -270,7 +270,6 @@ class Command:
             "exec",
             "a",
             *flags.split(),
-            "--resume",
             "--keep-resource",
             "--",
             "sh",
@@ -352,8 +351,6 @@ async def test_i12_holder_takes_its_resource_back(cluster, holder, obstacle):
     obstacle(cluster)
     await eventually(lambda: cluster.leases() and AcquireLease not in cluster.lose_answers)
     cluster.api.backend.limits = ApiLimits()
-    if obstacle is answers_lost and isinstance(holder, Command):
-        cluster.expire()  # the unanswered lease protects the resource until then
     await holder.complete()
     assert cluster.machine.is_kept("file:/a")
 

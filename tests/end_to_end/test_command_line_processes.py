@@ -11,7 +11,7 @@ import pytest
 
 from garbagetruck.cli.exits import Exit
 from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
-from tests.cluster_fixtures.local import LocalCluster, has_exited
+from tests.cluster_fixtures.local import LocalCluster
 from tests.support.waiting import until
 
 
@@ -154,23 +154,6 @@ def test_leader_transfer_moves_to_named_node(cluster: LocalCluster, run: Line) -
     run("leader transfer --to n9", exits=Exit.NOT_FOUND)
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--resume",), marks=pytest.mark.long)])
-def test_i1_guardian_ends_command_of_frozen_exec(cluster: LocalCluster, flags: tuple[str, ...]) -> None:
-    script = "trap '' TERM; setsid sleep 99 & echo $$ $!; wait"
-    line = ("lease", "exec", "held/7", "--ttl", "2s", "--kill-after", "100ms", *flags, "--", "sh", "-c", script)
-    with start(cluster, *line) as holding:
-        pids = [int(each) for each in holding.stdout.readline().split()]
-        holding.send_signal(signal.SIGSTOP)
-        try:
-            assert len(pids) == 2
-            until(lambda: all(map(has_exited, pids)), 20)
-        finally:
-            holding.send_signal(signal.SIGCONT)
-            holding.terminate()
-        assert "was lost before the command ended" in holding.communicate(timeout=60)[1]
-    assert holding.returncode == Exit.PRECONDITION
-
-
 @pytest.mark.long
 def test_i14_kept_file_survives_failed_retry(cluster: LocalCluster, run: Line) -> None:
     file = cluster.files / "inv1.pdf"
@@ -185,24 +168,20 @@ def test_i14_kept_file_survives_failed_retry(cluster: LocalCluster, run: Line) -
 
 
 @pytest.mark.long
-def test_i15_long_outage_spares_running_command(tmp_path: Path) -> None:
-    """The command ignores SIGTERM, so it runs on. test_exec_cut_off.py has `--resume`."""
+def test_i21_long_outage_spares_the_command_and_its_result(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:
         file, end, run = cluster.files / "work", tmp_path / "end", Line(cluster)
-        script = f"trap '' TERM; touch {file}; until [ -e {end} ]; do sleep 0.1; done; test -e {file}"
-        line = ("lease", "exec", "work", "--ttl", "4s", "--cleanup", "file:path=work", "--kill-after", "5m")
-        with start(cluster, *line, "--keep-resource", "--", "sh", "-c", script) as holding:
+        script = f"touch {file}; until [ -e {end} ]; do sleep 0.1; done; test -e {file}"
+        line = ("lease", "exec", "work", "--ttl", "2s", "--cleanup", "file:path=work", "--keep-resource")
+        with start(cluster, *line, "--", "sh", "-c", script) as holding:
             try:
                 until(file.exists)
                 cluster.signal("n1", signal.SIGKILL)
-                time.sleep(8)  # the outage
-                cluster.mend()
-                back_ms = run.json("status", exits=None)["clock_ms"]
-                until(lambda: run.json("status", exits=None)["clock_ms"] > back_ms + 10_000, period_s=0.5)
-                assert (holding.poll(), file.exists()) == (None, True)
+                time.sleep(4)  # the outage
             finally:
                 end.touch()
+            cluster.mend()
             _, told = holding.communicate(timeout=60)
-        assert holding.returncode == Exit.PRECONDITION, told
-        assert not run.json("resource explain work")["kept"]
-        until(lambda: not file.exists())
+        assert holding.returncode == 0, told
+        assert run.json("resource explain work")["kept"]
+        assert file.exists()

@@ -1,4 +1,4 @@
-"""`lease exec --resume` as real processes, behind a wire that can drop everything, as a cut network does (I18)."""
+"""`lease exec` as real processes, behind a wire that can drop everything, as a cut network does (I18)."""
 
 import asyncio
 import signal
@@ -25,10 +25,10 @@ class Host:
     def __init__(self, cluster, operator, wire, stack):
         self.cluster, self.operator, self.wire, self._stack = cluster, operator, wire, stack
 
-    async def start(self, name, *flags, ttl="2s"):
+    async def start(self, name, *flags, ttl="1s"):
         """Return the process, its file, and the id of its lease."""
         file = self.cluster.files / name
-        line = f"lease exec {name} --resume --ttl {ttl} --cleanup file:path={name} --holder {name}"
+        line = f"lease exec {name} --ttl {ttl} --cleanup file:path={name} --holder {name}"
         command = ("--", "sh", "-c", SCRIPT, file)
         process = await asyncio.create_subprocess_exec(
             *GARBAGETRUCK,
@@ -43,11 +43,13 @@ class Host:
         self._stack.push_async_callback(_kill, process)
         return process, file, (await process.stdout.readline()).decode().strip()
 
-    async def cut_beyond(self, name, lease_id):
-        """Cut the wire, and wait until the lease has expired and a file with the same terms has been deleted."""
+    async def cut_beyond(self, name):
+        """Cut the wire, and outlast the TTL."""
         self.wire.block(*Direction)
-        while (await self.operator.get_lease(lease_id)).state == "active":  # noqa: ASYNC110  # it polls
-            await asyncio.sleep(0.1)
+        await self.outlast(name)
+
+    async def outlast(self, name):
+        """Wait until a file has been deleted whose lease of two TTLs began now."""
         (witness := self.cluster.files / f"{name}.witness").touch()
         await self.operator.acquire(witness.name, ttl=2, cleanup=garbagetruck.Cleanup("file", path=witness.name))
         await eventually(lambda: not witness.exists())
@@ -88,21 +90,29 @@ async def host(cluster):
 
 
 async def test_i18_cut_off_command_keeps_its_file(host):
-    process, file, first = await host.start("cut", ttl="1s")
-    await host.cut_beyond("cut", first)
+    process, file, _ = await host.start("cut")
+    await host.cut_beyond("cut")
     assert file.exists()
     host.wire.unblock()
-    while b"is taken back" not in (line := await process.stderr.readline()):
-        assert line
-        assert b"session" not in line
     assert (await finish(process))[0] == 0
     await eventually(lambda: not file.exists())
 
 
 @long
+async def test_i21_suspended_wrapper_costs_neither_the_command_nor_its_result(host):
+    process, file, _ = await host.start("frozen", "--keep-resource", "--resume")
+    process.send_signal(signal.SIGSTOP)
+    await host.outlast("frozen")
+    process.send_signal(signal.SIGCONT)
+    assert (await finish(process))[0] == 0
+    assert (await host.operator.resources.explain("frozen")).kept
+    assert file.exists()
+
+
+@long
 async def test_i14_keep_during_a_cut_waits_for_its_end(host):
-    process, file, first = await host.start("kept", "--keep-resource")
-    await host.cut_beyond("kept", first)
+    process, file, _ = await host.start("kept", "--keep-resource")
+    await host.cut_beyond("kept")
     process.stdin.write(b"\n")
     host.wire.cut()
     host.wire.unblock()
@@ -121,9 +131,9 @@ async def test_i4_killed_command_is_not_waited_for(host, ttl):
 
 
 @long
-async def test_i4_signal_releases_both_leases(host):
+async def test_i4_signal_releases_the_lease(host):
     process, file, _ = await host.start("ended", ttl="4h")
-    assert len(await host.leases("ended")) == 2
+    assert len(await host.leases("ended")) == 1
     process.terminate()
     assert await process.wait() == 128 + signal.SIGTERM
     assert await process.stderr.read() == b""
@@ -131,11 +141,10 @@ async def test_i4_signal_releases_both_leases(host):
 
 
 @long
-async def test_i4_release_counts_despite_a_long_ttl(host):
-    process, file, first = await host.start("released", ttl="4h")
-    await host.operator.release(first)
-    await eventually(lambda: not file.exists())
-    assert process.returncode is None
+async def test_i15_release_ends_the_command_despite_a_long_ttl(host):
+    process, _, lease_id = await host.start("released", ttl="4h")
+    await host.operator.release(lease_id)
+    assert await process.wait() == 5
 
 
 @long
@@ -145,4 +154,4 @@ async def test_exit_during_a_cut_waits_for_one_timeout(host):
     began_s = time.monotonic()
     code, told = await finish(process)
     assert time.monotonic() - began_s < 17
-    assert (code, told.count("Warning")) == (0, 1), told
+    assert (code, told.count("could not be released")) == (0, 1), told

@@ -541,7 +541,7 @@ def test_i15_command_outlasts_an_outage(bench, cluster):
 
 
 @long
-@pytest.mark.parametrize(("line", "ttl_s"), [("run", 2), ("lease exec job --resume", 8)], ids=["run", "exec"])
+@pytest.mark.parametrize(("line", "ttl_s"), [("run", 2), ("lease exec job", 8)], ids=["run", "exec"])
 def test_i15_stall_in_an_outage_spares_the_command(bench, cluster, line, ttl_s):
     running = bench.spawn(*GARBAGETRUCK, *line.split(), "--ttl", f"{ttl_s}s", "--", "sh", "-c", f"{UP}; {WAIT}")
     bench.until_up()

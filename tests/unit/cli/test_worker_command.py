@@ -102,7 +102,7 @@ async def test_command_gets_literal_path_and_no_secrets(tmp_path, monkeypatch):
 def test_i1_a_guardian_starts_nothing_after_its_deadline():
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        line = guardian.build_guardian_argv(theirs.fileno(), guardian.now_ms(), 0, 0, ["true"])
+        line = guardian.build_guardian_argv(theirs.fileno(), guardian.now_ms(), 0, ["true"])
         subprocess.run(line, pass_fds=[theirs.fileno()], check=True)
         assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.GuardianReport.OVERDUE, 0)
 
@@ -275,8 +275,13 @@ def test_i1_late_sigterm_does_not_delay_sigkill(tmp_path):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.send(guardian.MESSAGE.pack(guardian.Order.LINGER, 0))
-        script = ["/bin/sh", "-c", "sleep 600"]
-        line = guardian.build_guardian_argv(theirs.fileno(), guardian.now_ms() - 600_000, 1, 600_000, script)
+        script = f"""
+import subprocess
+from garbagetruck.cli.processes.guardian import Guardian, now_ms
+command = subprocess.Popen(["sleep", "600"])
+Guardian({theirs.fileno()}, command.pid, now_ms() - 600_000, 600_000, own_group=False).serve(frozenset())
+"""
+        line = [sys.executable, "-c", script]
         ignoring = ["/bin/sh", "-c", "trap '' TERM; exec \"$@\"", "sh", *line]
         subprocess.run(ignoring, pass_fds=[theirs.fileno()], check=True, timeout=30, process_group=0)
         assert guardian.MESSAGE.pack(guardian.GuardianReport.KILLED, 0) in ours.recv(1_000)

@@ -148,7 +148,6 @@ async def test_i15_session_outlasts_unlucky_balancer(three: list[Node]) -> None:
 
 @pytest.mark.parametrize("leases", [1, 2], ids=["alone", "in a batch"])
 async def test_i15_renewal_outlasts_unlucky_balancer(three: list[Node], leases: int) -> None:
-    """This is how `lease exec` renews."""
     cut_off, serving, _ = three
     cut_off.answer("Renew", hang)
     cut_off.answer("BatchRenew", hang)
