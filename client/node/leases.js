@@ -223,7 +223,7 @@ class Session extends Held {
 }
 
 /** A session `isBackground` if only its leases shall keep the process alive. */
-function openSession(thread, { holder, ttlMs = SESSION_TTL_MS_DEFAULT, ticket, resume = false, isBackground }) {
+function openSession(thread, { holder, ttlMs = SESSION_TTL_MS_DEFAULT, ticket, resume = true, isBackground }) {
   const key = thread.newKey();
   return thread.run("open", [key, { holder, ttlMs, ticket }, resume, isBackground], (known) => {
     const session = new Session(thread, { ...known, key, resume });

@@ -347,7 +347,7 @@ class Leasing {
       this.#sessions.delete(key);
       opened.then((session) => session.close()).catch(() => {}); // otherwise it expires
     }
-    const open = (holder) => openSession(this.thread, { holder, ttlMs, ticket, resume: true, isBackground: true });
+    const open = (holder) => openSession(this.thread, { holder, ttlMs, ticket, isBackground: true });
     const opened = this.thread.run("temporaryHolder").then((holder) => this.thread.inBackground(() => open(holder)));
     opened.catch(() => this.#forgetSession(ttlMs, opened));
     return this.#sessions.set(ttlMs, { opened, blocks: new Set() }).get(ttlMs);

@@ -26,7 +26,7 @@ class LeasedStore extends FileStore {
       { handler: "file", path: `${path}.json` },
       { handler: "file", path },
     ];
-    const session = await truck.session({ resume: true });
+    const session = await truck.session();
     try {
       return await session.withLease(path, { cleanup, graceMs: PAUSE_MS_MAX }, () => super.create(upload));
     } finally {

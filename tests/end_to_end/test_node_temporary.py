@@ -216,7 +216,7 @@ def test_heartbeat_tells_a_block_of_its_loss_and_the_ticket_stays(started, admin
 
 async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, admin, wire, folder):
     body = """
-        const session = await (await connect()).session({ resume: true });
+        const session = await (await connect()).session();
         const [keep, begun] = [{ keepResource: true, timeoutMs: 200 }, []];
         let go;
         const cut = new Promise((resolve) => (go = resolve));
@@ -255,7 +255,7 @@ async def test_block_whose_keep_is_acknowledged_does_not_fail(started, wire):
     body = """
         const closed = await connect();
         say(await failure(closed.tempFile((file) => Promise.all([file.keep(), closed.close()]))));
-        const session = await (await connect()).session({ resume: true });
+        const session = await (await connect()).session();
         say(await failure(session.withLease("kept before an outage", { timeoutMs: 3000 }, async (lease) => {
             say(await lease.release({ keepResource: true }).then(() => "kept"));
             await told();

@@ -14,7 +14,7 @@ const note = (block, event, facts) => fs.writeSync(1, `${JSON.stringify({ block,
 
 async function leaseAndKeep(block, body) {
   const path = `${FOLDER}/${block}.report`;
-  session ??= connected.then((truck) => truck.session({ resume: true }));
+  session ??= connected.then((truck) => truck.session());
   const options = { cleanup: { handler: "file", path }, keepResource: true };
   await (await session).withLease(`${basename(FOLDER)}/${basename(path)}`, options, () => {
     fs.writeFileSync(path, "");
