@@ -16,6 +16,12 @@ function closeAtExit() {
   for (const thread of toCloseAtExit) thread.closeIdle();
 }
 
+/** The error that thread.js has sent. */
+function errorFrom(sent) {
+  if (sent.kind) return new GarbageTruckError(sent.kind, sent.message, sent);
+  return sent.syscall ? Object.assign(new Error(sent.message), sent) : sent;
+}
+
 /** Objects by id. It keeps none of them from being collected, so a lease that the program drops costs nothing. */
 class WeakIndex {
   #references = new Map();
@@ -188,7 +194,7 @@ class Thread {
     const call = this.#pending.get(number);
     this.#pending.delete(number);
     this.#backgroundCalls.delete(number);
-    if (error) call?.reject(error.kind ? new GarbageTruckError(error.kind, error.message, error) : error);
+    if (error) call?.reject(errorFrom(error));
     else call?.resolve(result);
     (this.states.get(key) ?? this.workers.get(key))?.update(change);
     if (warning && (mayRepeat || warning !== this.#lastWarning)) emitWarning(warning);

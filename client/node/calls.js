@@ -103,13 +103,14 @@ async function acquire(request, timeoutMs) {
   return { record: message.lease, deadline, incarnation: message.header };
 }
 
-function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups }) {
+function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups, keepsOnSuccess }) {
   const name = JSON.stringify(resource);
   if (resemblesTicket(resource)) warn(TICKET_AS_NAME);
   if (similarResource) {
     const [made, similar] = [resource, similarResource].map(quotedInAscii);
     warn(`the lease made a new resource ${made} and does not protect ${similar}`);
   }
+  if (keepsOnSuccess) return; // what was there before is meant to stay
   if (kept && (cleanup || cleanups)) warn(`${name} was kept, and what was kept is not cleaned; unkeep takes that back`);
   if (containsKept) warn(`${name} contains something that was kept, so it is not cleaned; unkeep takes that back`);
 }

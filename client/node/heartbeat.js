@@ -10,6 +10,7 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
+const { prepareLease } = require("./before_keep");
 const { acquire, call, chunks, defaultHolder, outage, postponed, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
@@ -125,8 +126,11 @@ class Heartbeat {
 
   /** With `resume`, a keep waits for the end of an outage. */
   async #keep(key, how) {
+    let isPrepared = false;
     for (let failures = 1; ; failures++) {
       try {
+        if (!isPrepared) await prepareLease(this.#held(key).record.id, how);
+        isPrepared = true;
         return await this.#release(key, how);
       } catch (error) {
         if (!this.#outlasts(error) || this.#isClosing) throw error;

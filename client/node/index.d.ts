@@ -9,7 +9,7 @@ export * from "./records";
 
 /**
  * Start a client for `"host:port,host:port"`. Connecting itself happens with the first call. Without `endpoints` it
- * follows GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE, or calls the cluster of `garbagetruck up`.
+ * follows GARBAGETRUCK_ENDPOINTS, or calls the cluster of `garbagetruck up`.
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
@@ -35,14 +35,20 @@ export interface CallOptions {
   timeoutMs?: number;
 }
 
-/** Credentials default to the command line's variables; `token: ""` and `tls: false` ignore those. */
+/** Each option overrides only its own variable of the command line. `token: ""` and `tls: false` mean none. */
 export interface ConnectOptions extends CallOptions {
+  /** Default: GARBAGETRUCK_NAMESPACE, else "default". */
   namespace?: string;
   token?: string;
   /** Like the files of `tls`, it is read again while the client runs. If it is unusable, calls go without a token. */
   tokenFile?: string;
-  /** Paths of PEM files. Without `authority`, those that Node.js trusts count. */
+  /** Paths of PEM files. With `true`, or with no authority here or in its variable, those that Node.js trusts count. */
   tls?: boolean | { authority?: string; certificate?: string; key?: string };
+  /**
+   * Allow a token to leave this machine without TLS, because the network is encrypted. Otherwise `connect` rejects.
+   * Default: GARBAGETRUCK_INSECURE_PLAINTEXT.
+   */
+  insecurePlaintext?: boolean;
   /**
    * Once a call has waited the whole `timeoutMs` in vain, new blocks, sessions and acquires reject with "unavailable"
    * at once, until the cluster answers again. Turn it on in a web server. Default: GARBAGETRUCK_FAIL_FAST.
@@ -78,11 +84,11 @@ export interface SessionOptions {
   /** Default 10000. */
   ttlMs?: number;
   /**
-   * For services. Past the deadline, the session and its leases are `inDoubt` until a heartbeat is answered. After an
+   * Default true. Past the deadline, the session and its leases are `inDoubt` until a heartbeat is answered. After an
    * expiry it opens another session, takes each resource back, and emits `resumed`. A resource whose cleanup has begun,
    * or that has no cleanup, is lost. A `withLease` that completes in doubt still sends its keep.
    *
-   * Without it, all is lost at the deadline, and a `withLease` rejects with "lost" and keeps nothing. Heartbeats go on
+   * With false, all is lost at the deadline, and a `withLease` rejects with "lost" and keeps nothing. Heartbeats go on
    * while such a body runs, and the other leases end one TTL after the cluster is back.
    *
    * Either way, a lease or session that an operator has ended is lost.
@@ -91,7 +97,7 @@ export interface SessionOptions {
 }
 
 export interface ReleaseOptions extends CallOptions {
-  /** Make the resource permanent. It is not cleaned until an acquire with `unkeep`. */
+  /** Sync the resource's files, and make it permanent. It is not cleaned until an acquire with `unkeep`. */
   keepResource?: boolean;
 }
 
@@ -228,8 +234,8 @@ export interface TemporaryCalls {
   tempFile<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
   /**
    * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
-   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it. It warns once
-   * where it cannot see whether a root lies above.
+   * with GONE if it is gone or being cleaned, with TARGET_IN_USE if another namespace owns it, and with
+   * NOT_PROTECTED if the thing may be deleted meanwhile, and no lease can prevent that.
    *
    * Given a ticket, it leaves that open until `endTicket`. A ticket that is delivered twice may find its thing GONE.
    * While an erasure of the thing can still be cancelled, it rejects with RESOURCE_BEING_CLEANED.
@@ -252,8 +258,9 @@ export interface Temporary {
   /** The block's lease, with `signal` and `fencingToken`. Null for a permanent thing, and after a fallback. */
   readonly lease: Lease | null;
   /**
-   * Make it permanent, whatever the body does afterwards. It refuses a part of a leased folder. It waits through any
-   * outage; after a `timeoutMs` of yours it rejects with "outcome-unknown", and the keep is still sent.
+   * Write it to the disk, and make it permanent, whatever the body does afterwards. It refuses a part of a leased
+   * folder, and a link to another temporary thing. It waits through any outage; after a `timeoutMs` of yours it rejects
+   * with "outcome-unknown", and the keep is still sent.
    */
   keep(options?: CallOptions): Promise<void>;
   /**
@@ -267,11 +274,11 @@ export interface Temporary {
    */
   keepAs(path: Location, options?: KeepAsOptions): Promise<void>;
   /**
-   * A new ticket, which protects it until the ticket is ended, or for `ttl`: a text such as "7d", up to 30 days. A
-   * number counts milliseconds, and gives a warning. Pass the ticket on as you would a password. If the call rejects,
-   * the ticket that it may have made is ended, so just call it again.
+   * Write it to the disk, and return a new ticket. That protects it until the ticket is ended, or for `ttl`: a text
+   * such as "7d", up to 30 days. It refuses a link to another temporary thing. Pass the ticket on as you would a
+   * password. If the call rejects, the ticket that it may have made is ended, so just call it again.
    */
-  handOver(ttl: number | string, options?: CallOptions): Promise<string>;
+  handOver(ttl: string, options?: CallOptions): Promise<string>;
   /**
    * End the ticket by which the block was entered, once the work is recorded. The block protects the thing until it
    * ends. It waits for the block's other calls, and rejects if one of them fails that was not awaited before it. If
@@ -454,7 +461,7 @@ export interface Held {
   readonly remainingMs: number;
   /** Whether it ended without having been released or closed here. It is current during synchronous work, too. */
   readonly lost: boolean;
-  /** Only with `resume`: its deadline has passed, and the cluster has not said yet whether it still holds. */
+  /** Unless `resume` is false: its deadline has passed, and the cluster has not said yet whether it still holds. */
   readonly inDoubt: boolean;
   /** Aborted when it is lost. Its reason is the error that the event `lost` carries. */
   readonly signal: AbortSignal;
@@ -480,8 +487,8 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
    * End the lease. The resource is cleaned after its last lease and its grace, unless you pass `keepResource`.
    *
    * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
-   * With `resume`, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still sent until
-   * the session is closed.
+   * Unless `resume` is false, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still
+   * sent until the session is closed.
    */
   release(options?: ReleaseOptions): Promise<void>;
 }
@@ -498,7 +505,10 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
    * unless you gave a `requestId` to repeat it with. If it had taken effect, the cleanup waits one TTL.
    */
   acquire(resource: string, options?: SessionAcquireOptions): Promise<Lease>;
-  /** Hold a lease while `body` runs. `keepResource` applies only if it succeeds. Rejects if the lease was lost. */
+  /**
+   * Hold a lease while `body` runs. Rejects if the lease was lost. `keepResource` keeps what the body has made only if
+   * it succeeds, and what was there before in any case.
+   */
   withLease<T>(
     resource: string,
     options: SessionAcquireOptions & ReleaseOptions,

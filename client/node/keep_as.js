@@ -10,14 +10,14 @@
 // program that writes to the temporary name would then change the kept file.
 "use strict";
 
-const { createReadStream, createWriteStream, lstatSync, readlinkSync } = require("node:fs");
+const { createReadStream, createWriteStream } = require("node:fs");
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { pipeline } = require("node:stream/promises");
-const { setImmediate } = require("node:timers/promises");
 const { invalid } = require("./error");
 const { isOnSameMount, isWithin } = require("./mounts");
 const { isObjectUrl } = require("./object_stores");
+const { isUnanswered } = require("./outage");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { readVariable } = require("./settings");
@@ -25,15 +25,10 @@ const { readVariable } = require("./settings");
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
 const [OWNER_WRITES, ANYBODY_WRITES] = [0o200, 0o2];
-const DESCRIPTORS = "/proc/self/fd";
-const DESCRIPTORS_AT_ONCE = 100;
-const LOOK_ENTRIES_MAX = 100_000;
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
 const AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder";
 const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
-
-let [latestSearch, nextSearch] = [Promise.resolve(), undefined]; // the calls that wait share the next one
 
 const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${file} ${text}`), { code, path: file });
 const taken = (file) => systemError("EEXIST", "exists, and a folder cannot replace it; choose another name", file);
@@ -78,7 +73,9 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (block.place.root && !isAlone) await block.leasing.refuseIfBeingErased(block, timeoutMs);
   const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
-  const broken = isFolder && (await linkProblem(block, timeoutMs, false));
+  const { leasing } = block;
+  const findOwner = (each) => leasing.patiently(() => leasing.call("FindOwner", { place: each }, timeoutMs), timeoutMs);
+  const broken = isFolder && (await linkProblem(block.place, findOwner, false));
   if (broken) throw invalid("keepAs", broken);
   const named = await places.spelledLike(place, typed);
   if (block.place.root && !place.root) named.mountPoint = ""; // then it is on the same mount, which hides no root
@@ -90,7 +87,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   };
   if (!isNear) return copy(block, place, place.root, { mode, timeoutMs, record });
   await record();
-  if (isAlone) await prepare(source, source, destination, mode);
+  if (isAlone) await prepare(block, source, source, destination, mode);
   // The disk may take long, so the cluster is asked again right before the rename.
   if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
@@ -105,52 +102,32 @@ async function checkDestination(destination, isFolder) {
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
 }
 
-/** The files that this process has open for writing. Only Linux tells. It pauses, so that heartbeats go on. */
-async function searchDescriptors() {
-  const files = [];
-  nextSearch = undefined; // a later call may have opened or closed a file that this search has passed
-  for (const [count, each] of (await fs.readdir(DESCRIPTORS).catch(() => [])).entries()) {
-    if (count % DESCRIPTORS_AT_ONCE === 0) await setImmediate();
-    try {
-      const [link, file] = [`${DESCRIPTORS}/${each}`, readlinkSync(`${DESCRIPTORS}/${each}`)]; // no disk is asked
-      if (file.startsWith("/") && lstatSync(link).mode & OWNER_WRITES) files.push(file);
-    } catch {} // it was closed
-  }
-  return files;
-}
-
-/** One of those files, at or below this path. It runs on the client's thread. */
-async function fileBeingWritten(thing) {
-  const real = await fs.realpath(thing).catch(() => thing);
-  latestSearch = nextSearch ??= latestSearch.then(searchDescriptors);
-  for (const file of await latestSearch) if (isWithin(file, real) && (await places.isThere(file))) return file;
-}
-
 /** All that can be seen in a folder, each with its path in `file`. That is a buffer, because it may be no UTF-8. */
 async function* within(folder) {
-  for await (const each of (await fs.opendir(folder, { encoding: "buffer" }).catch(ignoring(...NOT_ALLOWED))) ?? []) {
+  const listing = fs.readdir(folder, { encoding: "buffer", withFileTypes: true });
+  for (const each of (await listing.catch(ignoring("ENOENT", ...NOT_ALLOWED))) ?? []) {
     each.file = Buffer.concat([folder, path.sep, each.name].map((part) => Buffer.from(part)));
     yield each;
     if (each.isDirectory()) yield* within(each.file);
   }
 }
 
-/** What is wrong if a link needs a temporary thing. Unless the block's thing `stays`, its own name is one. */
-async function linkProblem({ leasing, place }, timeoutMs, stays) {
+/** What is wrong if a link needs a temporary thing. Unless the thing `stays`, its own name is one. */
+async function linkProblem(place, findOwner, stays) {
   const thing = await places.realName(locationOf(place));
-  const own = Object.assign(await fs.lstat(thing), { file: thing });
+  const own = await fs.lstat(thing).catch(ignoring("ENOENT"));
+  if (!own) return undefined;
+  own.file = thing;
   const needed = new Map();
-  let count = 0;
   for await (const each of own.isDirectory() ? within(thing) : [own]) {
-    if (stays && ++count > LOOK_ENTRIES_MAX) break;
     if (!each.isSymbolicLink()) continue;
     const { dir, base } = path.parse(String(each.file));
     for (const name of (await places.follow(base, { from: dir })).drawn) needed.set(name, each.file);
   }
   for (const [name, link] of needed) {
     if (isWithin(path.dirname(name), thing) || (stays && isWithin(thing, name))) continue;
-    const asking = places.placeOf(name).then((each) => leasing.call("FindOwner", { place: each }, timeoutMs));
-    const isKept = await asking.then((found) => found.isKept, () => false);
+    const asking = places.placeOf(name).then(findOwner);
+    const isKept = await asking.then((found) => found.isKept, (error) => isUnanswered(error) && Promise.reject(error));
     if (!isKept) return `${link} is a link to or through the temporary ${name}; ${AVOID_LINK}`;
   }
 }
@@ -187,7 +164,7 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
       const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
-      await prepare(file, source, destination, mode);
+      await prepare(block, file, source, destination, mode);
       await record?.();
       return await rename(block, file, place);
     } finally {
@@ -200,7 +177,7 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
 }
 
 /** Give the result the owner, group and mode that it has to have at the destination, and write it to the disk. */
-async function prepare(result, source, destination, mode) {
+async function prepare({ leasing }, result, source, destination, mode) {
   const [own, like, parent] = [await fs.stat(result), await fs.stat(source), await nearest(path.dirname(destination))];
   const replaced = await fs.stat(destination).catch(ignoring("ENOENT"));
   const { gid } = replaced ?? (parent.mode & SET_GROUP ? parent : own.uid === 0 ? like : own);
@@ -208,9 +185,7 @@ async function prepare(result, source, destination, mode) {
   const { uid } = hasMode && parent.mode & ANYBODY_WRITES ? like : (replaced ?? like); // any user may have come first
   if (gid !== own.gid) await fs.chown(result, -1, gid).catch(() => {});
   mode ??= replaced ? replaced.mode & PERMISSIONS : (own.isDirectory() ? 0o777 : 0o666) & ~(await umask());
-  for await (const each of own.isDirectory() ? within(result) : []) { // what cannot be opened cannot be synced
-    if (each.isDirectory() || each.isFile()) await sync(each.file).catch(ignoring(...NOT_ALLOWED));
-  }
+  if (own.isDirectory()) await leasing.thread.run("makeDurable", [result]);
   await sync(result, async (file) => {
     const tolerated = hasMode ? [] : NOT_ALLOWED; // some storage sets all modes itself
     await file.chmod(mode | (own.isDirectory() ? own.mode & SET_GROUP : 0)).catch(ignoring(...tolerated));
@@ -230,7 +205,7 @@ async function sync(name, change) {
   if (isWindows && (await fs.stat(name)).isDirectory()) return;
   const file = await fs.open(name, isWindows ? "r+" : "r");
   try {
-    await change?.(file);
+    await change(file);
     await file.sync();
   } finally {
     await file.close();
@@ -240,7 +215,6 @@ async function sync(name, change) {
 /** Rename the result, make missing parents, and write the folders to the disk. */
 async function rename(block, result, place, renamedTo) {
   const destination = locationOf(place);
-  const present = (await nearest(path.dirname(destination))).file;
   const own = await fs.stat(result);
   if (own.isDirectory() && (await places.isThere(destination))) throw taken(destination); // it may be an empty folder
   const isReadOnly = own.isDirectory() && !(own.mode & OWNER_WRITES); // such a folder cannot get another parent
@@ -252,8 +226,7 @@ async function rename(block, result, place, renamedTo) {
   });
   if (renamedTo) Object.assign(block, { renamedTo, isKeptAs: Boolean(place.root) });
   if (isReadOnly) await fs.chmod(destination, own.mode);
-  const folders = places.upwards(path.dirname(destination)).filter((each) => each.length >= present.length);
-  for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading
+  await block.leasing.thread.run("syncParents", [destination]);
 }
 
-module.exports = { fileBeingWritten, keepAs, linkProblem };
+module.exports = { keepAs, linkProblem };

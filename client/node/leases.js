@@ -188,7 +188,7 @@ class Session extends Held {
   async withLease(resource, options, body) {
     const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
     const run = checkBody(body);
-    const lease = await acquireIn(this, resource, others, true);
+    const lease = await acquireIn(this, resource, { ...others, keepsOnSuccess: keepResource }, true);
     const { timeoutMs } = others;
     let result;
     try {
@@ -276,11 +276,14 @@ async function keepAndLeave(lease, how) {
   await ending;
 }
 
+/** Keep the thing of a block, which is at `place`. */
+const keepThing = (lease, place) => endInSession(states.get(lease), "release", { keepResource: true, place });
+
 /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
 async function endInSession(state, command, how) {
   const run = (asked, note) => state.thread.run("session", [state.session.key, command, state.key, asked], note);
   if (!how.keepResource) return void (await run(how, () => state.end()).finally(() => state.end()));
-  const asked = state.resume ? { keepResource: true } : how;
+  const asked = state.resume ? { keepResource: true, place: how.place } : how;
   state.keeping ??= run(asked, () => ((state.isKept = true), state.end())).finally(() => (state.keeping = undefined));
   await confirmed(state.keeping, state.resume ? how.timeoutMs : undefined, JSON.stringify(state.record.resource));
 }
@@ -352,6 +355,6 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
-  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, leave, letProcessEnd, openSession,
-  release, renew,
+  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, keepThing, leave, letProcessEnd,
+  openSession, release, renew,
 };

@@ -24,8 +24,6 @@ const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, 
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
-const NOT_RECORDED =
-  "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it";
 const USED_BEFORE =
   "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
   "or two receivers share it; call handOver once for each receiver";
@@ -129,14 +127,6 @@ class Leasing {
     return answer;
   }
 
-  /** Only warn if the keep cannot be recorded, and no lease owns the thing. */
-  async keepIfPossible(place, ticket) {
-    await this.keep({ place, ticket }).catch((error) => {
-      if (error.metadata?.leased !== "no") throw error;
-      this.warnOnce(`keep ${error.reason}`, `${places.locationOf(place)} ${NOT_RECORDED}: ${error.message}`);
-    });
-  }
-
   warnOnce(subject, text) {
     if (this.#warned.has(subject) || this.#warned.size >= WARNINGS_REMEMBERED_MAX) return;
     this.#warned.add(subject);
@@ -224,6 +214,7 @@ class Leasing {
     const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };
     const fields = { cleanup: own, root: places.seenRoot(place), ticket: block.ticket, drawn: true };
     block.mayRename = true;
+    block.isHeldByRows = folder.isHeldByRows && !places.isInBucket(place);
     await this.#acquire(block, resourcePrefix + name, fields);
     await places.refreshed(place);
     if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);
@@ -291,7 +282,11 @@ class Leasing {
       }
       const foreign = !resource && !found.isKept && (await places.clusterProblem(place, found.header.clusterId));
       if (foreign) throw invalid("path", foreign);
-      if (!resource && !found.isKept && !doubt && this.#liesInOpenBlock(location)) {
+      if (doubt) {
+        const text = `\`use\` cannot protect ${location}, which may be deleted meanwhile: ${doubt}`;
+        throw new GarbageTruckError("refused", text, { reason: "NOT_PROTECTED" });
+      }
+      if (!resource && !found.isKept && this.#liesInOpenBlock(location)) {
         const text = `the lease on ${location} is lost, so a cleanup may have deleted a part of it`;
         throw new GarbageTruckError("lost", text);
       }
@@ -299,7 +294,6 @@ class Leasing {
         const drawn = isPart && this.#liesInOpenBlock(location); // that shares the folder with nobody
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket, drawn });
         if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
-        if (doubt) this.warnOnce(doubt, `\`use\` protects nothing at ${location}: ${doubt}`);
         return place;
       } catch (error) {
         if (looks === LOOK_UPS_MAX || !isGone(error)) throw error;

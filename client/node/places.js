@@ -176,6 +176,9 @@ async function isNameGone(place) {
   return !isInBucket(place) && fs.lstat(locationOf(place)).then(() => false, ({ code }) => code === "ENOENT");
 }
 
+/** Whether a root of the nodes is at the same path here. */
+const seesRoot = ({ root, rootId }) => mark(root, ID_FILE).then((found) => found === rootId, () => false);
+
 /** Why this process must not use a place that a node gave it for the place `asked`; empty if it may. */
 async function sightProblem(place, asked) {
   const { root, rootId, host } = place;
@@ -379,6 +382,6 @@ async function createLikeParent(folder) {
 module.exports = {
   DRAWN_NAME, SET_GROUP, accessProblem, asTyped, cleanerProblem, clusterProblem, create, follow,
   ignoring, isInBucket, isMissing, isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, realName,
-  refreshed, seenRoot, sightProblem, spelledLike, upwards, withParents,
+  refreshed, seenRoot, seesRoot, sightProblem, spelledLike, upwards, withParents,
   addUnseenRootRemedy, throwWithWriteRemedy,
 };

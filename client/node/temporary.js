@@ -12,8 +12,8 @@ const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
-const { keepAs, linkProblem } = require("./keep_as");
-const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
+const { keepAs } = require("./keep_as");
+const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, keepThing, letProcessEnd } = require("./leases");
 const { labelsOrProgram } = require("./host");
 const { parseObjectUrl } = require("./object_stores");
 const { isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
@@ -26,7 +26,7 @@ const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a t
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the file or folder is protected";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
-const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
+const TTL = ['a text with its unit, such as "1h" or "500ms"', TEXT[1]];
 const AFFIX = [
   "a name without slashes; pass any folder as `dir`",
   (value) => value === null || (TEXT[1](value) && !/[/\\\0]/.test(value)),
@@ -82,6 +82,8 @@ class Block {
   leases = [];
   isPart = false;
   isKept = false;
+  /** This block has made a file that a row may name, and so make permanent. */
+  isHeldByRows = false;
   place;
   ticket;
   renamedTo;
@@ -132,6 +134,7 @@ class Block {
         signal?.removeEventListener("abort", abort);
         Block.#aborted.unregister(this);
       }
+      if (this.isHeldByRows) await this.leasing.thread.run("makeDurable", [locationOf(this.place)]);
       if (this.#endsTicket && !(await this.leasing.isDown())) await this.#confirmLease();
       this.#requireAll(signal);
       if (this.#endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
@@ -214,7 +217,7 @@ class Block {
     if (this.fallbackThing) {
       throw fallbackThings.refusal("keep", "it cannot be kept where it is", "call keepAs for a file");
     }
-    if (this.isKept) return;
+    if (this.isKept) return confirmed(this.#prepareKeep(), timeoutMs, location); // it may have changed since
     const remedy = isInBucket(this.place) ? "copy it to a key outside the folder" : "use keepAs";
     if (this.isPart) throw invalid("keep", `${location} is part of a leased folder; keep the folder, or ${remedy}`);
     this.mayRename = false;
@@ -222,20 +225,24 @@ class Block {
       .then(() => void (this.isKept = true))
       .finally(() => (this.#keeping = undefined));
     await confirmed(this.#keeping, timeoutMs, location);
-    const problem = !isInBucket(this.place) && (await linkProblem(this, timeoutMs, true).catch(() => {}));
-    if (problem) emitWarning(problem);
+  }
+
+  #prepareKeep() {
+    const { leasing, place } = this;
+    return leasing.patiently(() => leasing.thread.run("prepareThing", ["keep", place]));
   }
 
   async #keepByLease() {
     const { lease, place } = this;
     this.requireLease("keep");
-    await lease.release({ keepResource: true }).catch((error) => Promise.reject(lease.signal.reason ?? error));
+    await keepThing(lease, place).catch((error) => Promise.reject(lease.signal.reason ?? error));
     this.leasing.thread.post("notePlace", [lease.resource, place]);
   }
 
   async #keepByTarget() {
     const { place, ticket } = this;
-    if (place.root || place.mount) await this.leasing.keepIfPossible(place, ticket);
+    await this.#prepareKeep();
+    if (place.root || place.mount) await this.leasing.keep({ place, ticket });
     if (!(await isMissing(place))) return; // nothing protected it until now
     throw new GarbageTruckError("refused", `${locationOf(place)} was removed before it was kept`, { reason: "GONE" });
   }
@@ -263,8 +270,7 @@ class Block {
   async handOver(ttl, options) {
     const { timeoutMs } = checkOptions(options, CALL);
     const thing = this.ticket ? { ticket: this.ticket } : { place: this.place };
-    const request = { ...thing, ttlMs: msOf("ttl", ttl), secret: randomBytes(SECRET_BYTES) };
-    if (COUNT[1](ttl)) this.leasing.warnOnce("ttl", `handOver(${ttl}) means ${ttl / 1000} s; ${BARE_NUMBER}`);
+    const request = { ...thing, ttlMs: msOf("ttl", check("ttl", ttl, TTL)), secret: randomBytes(SECRET_BYTES) };
     this.requireThing("handOver");
     if (this.fallbackThing) {
       throw fallbackThings.refusal("handOver", "it cannot be passed on", "copy it into another tempFile");
@@ -274,6 +280,7 @@ class Block {
     const { thread } = this.leasing;
     const file = !isInBucket(this.place) && (await thread.run("fileBeingWritten", [locationOf(this.place)]));
     if (file) this.leasing.warnOnce(STILL_OPEN, `${file} ${STILL_OPEN}`);
+    await thread.run("prepareThing", ["handOver", this.place, timeoutMs]);
     let ticket;
     try {
       ticket = await this.#makeTicket(request, timeoutMs);

@@ -4,12 +4,14 @@
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;
+const { prepareLease, prepareThing } = require("./before_keep");
 const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } = require("./calls");
 const { endTicket, endTicketOrPostpone, outage, postponed, takeBack } = require("./calls");
+const { makeDurable, syncParents } = require("./durability");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
-const { fileBeingWritten } = require("./keep_as");
 const { forgetKeep, keepsRepeated, noteKeep, noteKeepOf, notePlace, repetitionOf } = require("./keeps");
+const { fileBeingWritten } = require("./open_files");
 const { Poller } = require("./poller");
 const { Watcher } = require("./watcher");
 
@@ -24,7 +26,10 @@ const COMMANDS = {
     outage().admit(timeoutMs);
     return acquire(request, timeoutMs);
   },
-  release,
+  async release(request, timeoutMs) {
+    if (request.keepResource) await prepareLease(request.leaseId, { timeoutMs });
+    await release(request, timeoutMs);
+  },
   read,
   defaultHolder,
   temporaryHolder,
@@ -37,6 +42,9 @@ const COMMANDS = {
   isDown: () => outage().isDown,
   finishPostponed: () => postponed().finish(),
   fileBeingWritten,
+  makeDurable,
+  syncParents,
+  prepareThing,
   noteKeep,
   noteKeepOf,
   noteLoneKeep: (lease) => noteKeep(lease.record.resource, repetitionOf(lease)),
@@ -73,7 +81,8 @@ port.on("message", async ({ number, command, parameters }) => {
   try {
     port.postMessage({ number, result: await COMMANDS[command](...parameters) });
   } catch (error) {
-    // Only built-in errors keep their class between threads.
-    port.postMessage({ number, error: error.kind ? { ...error, message: error.message } : error });
+    // Only built-in errors keep their class between threads, and none keeps its fields.
+    const fields = { ...error, message: error.message };
+    port.postMessage({ number, error: error.kind || error.syscall ? fields : error });
   }
 });

@@ -134,13 +134,13 @@ def test_untracked_thing_needs_no_lease(app, folder, tmp_path, monkeypatch):
             assert (file.lease, file.path) == (None, found)
 
 
-def test_i17_keep_that_may_not_be_recorded_warns_unless_there_is_a_lease(app, admin, folder, monkeypatch):
+def test_i21_keep_that_may_not_be_recorded_is_refused(app, admin, folder, monkeypatch):
     for path in (untracked := folder / "untracked", leased := folder / "leased"):
         path.touch()
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("receiver"))
     with app.use(untracked) as file:
-        file.keep()
-        assert (standing(admin, untracked), "no keep is recorded" in str(app.warnings)) == ("untracked", True)
+        refuses("^PERMISSION_DENIED", file.keep)
+        assert standing(admin, untracked) == "untracked"
     with admin.use(untracked) as theirs:
         theirs.keep()
     with app.use(untracked) as file:

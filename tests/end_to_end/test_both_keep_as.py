@@ -161,7 +161,7 @@ def test_file_that_is_still_written_is_refused(new_app, variables, folder, block
 
 
 @pytest.mark.parametrize(
-    ("links", "is_refused", "warns"),
+    ("links", "is_refused", "needs_other"),
     [
         ("ln -s {other} link", True, True),
         ("mkdir deep; ln -s ../../{other.name} deep/link", True, True),
@@ -174,7 +174,7 @@ def test_file_that_is_still_written_is_refused(new_app, variables, folder, block
     ],
     ids=["absolute", "relative", "parent", "passing", "own name", "itself", "harmless", "namesake"],
 )
-def test_i14_link_into_a_temporary_thing_is_noticed(app, folder, links, is_refused, warns):
+def test_i14_link_into_a_temporary_thing_is_noticed(app, folder, links, is_refused, needs_other):
     with temp_dir(folder) as other, temp_file(folder) as kept, app.temp_dir(folder) as work:
         kept.keep()
         (folder / "current").symlink_to(other)
@@ -187,16 +187,21 @@ def test_i14_link_into_a_temporary_thing_is_noticed(app, folder, links, is_refus
             with app.temp_dir(folder) as twin:
                 copy_live_root(work, twin, symlinks=True, dirs_exist_ok=True)
                 twin.keep_as(folder / "result")
+        if needs_other:
+            for call in (work.keep, lambda: work.hand_over("1h")):
+                assert str(other) in refuses("^INVALID_ARGUMENT .*/link is a link to", call)
+            other.keep()
+        work.hand_over("1s")
         work.keep()
-        assert (str(other) in str(app.warnings), bool(app.warnings)) == (warns, warns)
+    assert app.warnings == []
 
 
-def test_i14_kept_link_into_a_temporary_thing_warns(app):
+def test_i21_link_into_a_temporary_thing_is_not_kept(app):
     with temp_file() as other, app.temp_file() as file:
         file.path.unlink()
         file.path.symlink_to(other)
-        file.keep()
-    assert str(other) in str(app.warnings)
+        refuses(f"^INVALID_ARGUMENT keep: .*{other}", file.keep)
+    goes(file)
 
 
 # -- Kills -------------------------------------------------------------------------------------------------------------

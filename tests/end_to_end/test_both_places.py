@@ -135,7 +135,7 @@ def test_i11_copy_that_finds_no_room_or_no_folder_leaves_nothing(mounted, node, 
     assert (found.standing.value, contents(node.flat)) == ("untracked", [])
 
 
-def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path):
+def test_i17_container_that_sees_no_root_is_told(mounted, node, admin, folder, tmp_path):
     (folder / "report").touch()
     with temp_dir() as work:
         (work / "a").touch()
@@ -145,11 +145,9 @@ def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path
                     "^INVALID_ARGUMENT .*is temporary, or is in a temporary folder", app.use, tmp_path / path
                 )
                 assert work.path.name in drawn
-            for _ in range(2):
-                with app.use(tmp_path / "data/report") as file:
-                    assert file.lease is None
-                    refuses("^INVALID_ARGUMENT .*cannot be kept", file.keep)
-    assert [each.startswith("`use` protects nothing at ") for each in app.warnings] == [True]
+            lease = admin.acquire("report", ttl=600, cleanup=Cleanup("file", path=folder / "report"))
+            refuses("^NOT_PROTECTED .*mount the whole root", app.use, tmp_path / "data/report")
+            admin.release(lease.id, keep_resource=True)
 
 
 def test_volume_with_a_root_in_it_lies_in_none(mounted, node, tmp_path):
@@ -163,17 +161,15 @@ def test_volume_with_a_root_in_it_lies_in_none(mounted, node, tmp_path):
 
 
 @pytest.mark.parametrize("fields", [{"handler": "file"}, {"handler": "host", "host": "h-" + "0" * 16}], ids=str)
-def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(mounted, admin, tmp_path, fields):
+def test_i21_file_on_a_volume_is_used_unless_it_may_be_leased(mounted, admin, tmp_path, fields):
     name = tmp_path.name
     mount = bind(tmp_path / "host/volume", tmp_path)
     (tmp_path / "host/volume" / name).touch()
     with mounted(mount) as app:
         with app.use(tmp_path / name) as file:
-            file.keep()
-        assert "no keep is recorded" in str(app.warnings)
+            refuses("^INVALID_ARGUMENT .*cannot be kept", file.keep)
         admin.acquire(name, ttl=600, cleanup=fields | {"path": f"volume/{name}"})
-        with app.use(tmp_path / name) as file:
-            refuses("^INVALID_ARGUMENT", file.keep)
+        refuses("^NOT_PROTECTED", app.use, tmp_path / name)
 
 
 # -- Ordinary users ----------------------------------------------------------------------------------------------------

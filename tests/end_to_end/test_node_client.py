@@ -144,6 +144,52 @@ async def test_a_token_may_come_slowly_through_a_pipe(script, tmp_path):
         await writer.wait()
 
 
+# -- Arguments and variables -------------------------------------------------------------------------------------------
+
+SETTINGS = """
+    const { settingsOf } = require("garbagetruck-cluster/settings.js");
+    for (const [endpoints, options, variables] of given.cases) {
+        for (const name in process.env) if (name.startsWith("GARBAGETRUCK_")) delete process.env[name];
+        for (const [name, value] of Object.entries(variables)) process.env[`GARBAGETRUCK_${name}`] = value;
+        say(await Promise.try(settingsOf, endpoints, options).catch((error) => error.message));
+    }
+"""
+
+
+async def test_i21_endpoints_leave_the_namespace_to_its_variable(script, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "billing")
+    body = """for (const options of [undefined, { namespace: "" }, { namespace: "other" }]) {
+        await (await connect(given.address, options)).acquire("a", LEASE);
+    }"""
+    async with nodes(1) as (node,):
+        node.answer("Acquire", acquired())
+        await script(body, address=node.address)
+    assert [each.namespace for each in node.requests("Acquire")] == ["billing", "billing", "other"]
+
+
+async def test_i21_tls_file_overrides_only_its_own_variable(script):
+    variables = {"TLS_AUTHORITY": "/a", "TLS_CERTIFICATE": "/c", "TLS_KEY": "/k"}
+    own = {"authority": "/a", "certificate": "/c", "key": "/k"}
+    options = [{}, True, {"authority": "/x"}, {"certificate": "/x", "key": "/y"}, False]
+    said, _ = await script(SETTINGS, cases=[["127.0.0.1:1", {"tls": each}, variables] for each in options])
+    assert [each["tls"] for each in said] == [own, own | {"authority": ""}, own | options[2], own | options[3], False]
+
+
+async def test_i21_token_leaves_loopback_only_with_tls(script):
+    """Only the settings are read, so nothing is sent to these addresses."""
+    local = ("LocalHost", "127.9.9.9", "[::1]", "[::ffff:127.0.0.1]")
+    remote = ("192.0.2.1", "127.1", "127.999.0.1", "127.0.0.1.invalid", "0.0.0.0", "[::]", "x.localhost")
+    far, token, allowed = "192.0.2.1:1", {"token": "gtk_secret"}, {"INSECURE_PLAINTEXT": "1"}
+    refused = [[f"127.0.0.1:1,{host}:1", token, {}] for host in remote]
+    refused += [[far, {}, {"TOKEN_FILE": "/missing"}], [far, token | {"insecurePlaintext": False}, allowed]]
+    accepted = [[f"{host}:1", token, {}] for host in local]
+    accepted += [[far, {}, {}], [far, token, allowed]]
+    accepted += [[far, token | {name: True}, {}] for name in ("tls", "insecurePlaintext")]
+    said, warnings = await script(SETTINGS, cases=refused + accepted)
+    is_refused = ["GARBAGETRUCK_INSECURE_PLAINTEXT=1" in each for each in said]
+    assert (is_refused, warnings) == ([True] * len(refused) + [False] * len(accepted), "")
+
+
 # -- The host program --------------------------------------------------------------------------------------------------
 
 
@@ -225,7 +271,7 @@ async def attaching(script):
     """`async with attaching(ttl_ms) as node` runs SESSIONS. `node.streams` holds the open streams."""
 
     @asynccontextmanager
-    async def run(ttl_ms, *, resume=True, answer=None, valid_for_ms=3_600_000, warning=None, **given):
+    async def run(ttl_ms, *, resume=None, answer=None, valid_for_ms=3_600_000, warning=None, **given):
         header, seen = {"feature_level": LEVEL_NEWEST}, asyncio.Event()
 
         async def stream(request, context):
@@ -249,7 +295,7 @@ async def attaching(script):
             node.answer("CloseSession", session_pb2.CloseSessionResponse(header=header))
             node.answer("AttachSession", answer or stream)
             node.answer("GetLease", when_seen)
-            how = {"ttlMs": ttl_ms, "resume": resume}
+            how = {"ttlMs": ttl_ms} | ({} if resume is None else {"resume": resume})
             running = asyncio.create_task(script(SESSIONS, address=node.address, how=how, **given))
             try:
                 await eventually(lambda: node.requests("GetLease"))
@@ -494,7 +540,7 @@ async def test_hold_is_sent_with_its_duration(script):
 async def test_i12_a_refused_grace_is_dropped_after_a_restore(script):
     body = """
         const truck = await connect(given.address);
-        const session = await truck.session({ ttlMs: 60000, resume: true });
+        const session = await truck.session({ ttlMs: 60000 });
         const lease = await session.acquire("held", { cleanup: { handler: "file", path: "held" }, graceMs: 7 });
         await session.acquire("after the restore");
         say(lease.lost);
@@ -563,7 +609,7 @@ async def test_i15_lease_with_unanswered_keep_survives_a_restore(script):
     """Either the keep or the lease protected the resource, and the restore has lost both."""
     body = """
         const truck = await connect(given.address);
-        const session = await truck.session({ ttlMs: 3000 });
+        const session = await truck.session({ ttlMs: 3000, resume: false });
         const restored = new Promise((resolve) => session.once("restored", resolve));
         const lease = await session.acquire("held", { cleanup: { handler: "file", path: "held" } });
         await assert.rejects(lease.release({ keepResource: true, timeoutMs: 500 }), { kind: "outcome-unknown" });

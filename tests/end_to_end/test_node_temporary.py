@@ -1,7 +1,6 @@
 """What only the blocks of the Node.js client have to get right: promises, aborts, and the module's own client."""
 
 import asyncio
-import json
 import os
 import signal
 
@@ -10,31 +9,17 @@ import pytest
 import garbagetruck
 from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.processes.proxy import Direction, Wire
-from tests.end_to_end.apps import Program
+from tests.end_to_end.node_scripts import start_script
 from tests.integration.temporary.support import TICKETS, goes, holders, sent, standing
-from tests.programs import program
 from tests.support.waiting import eventually, until
 from tests.unit.api.callers import token
-
-PRELUDE = """
-    import fs from "node:fs";
-    import { once } from "node:events";
-    import { connect, tempDir, tempFile, use } from "garbagetruck-cluster";
-    const given = JSON.parse(process.argv[1]);
-    const say = (each) => console.log(JSON.stringify(each));
-    const failure = (call) => call.then(() => "accepted", (error) => `${error.reason || error.kind} ${error.message}`);
-    const warnings = [];
-    process.on("warning", ({ message }) => warnings.push(message));
-    const told = () => once(process.stdin.resume(), "data").then(() => process.stdin.pause());
-"""
 
 
 @pytest.fixture
 def started(node_project, variables):
     def start(body, grant="app", api=None, **given):
-        script = ["--expose-gc", "--input-type=module", "-e", PRELUDE + body, json.dumps(given, default=str)]
         own = {"GARBAGETRUCK_TOKEN": token(grant)} | ({"GARBAGETRUCK_ENDPOINTS": api} if api else {})
-        return Program([program("node"), *script], cwd=node_project, env=os.environ | own)
+        return start_script(node_project, body, given, os.environ | own)
 
     return start
 
@@ -95,16 +80,15 @@ def test_refusal_names_the_caller_and_the_argument(run, tmp_path):
 def test_small_slips_are_read_or_named(run, admin):
     body = """
         say(await use(Buffer.from(`${given.ticket}\\n`), { ttlMs: undefined }, async (file) => {
-            for (const ttl of ["1w3d", "2w", 3600, 7200]) await file.handOver(ttl);
+            for (const ttl of ["1w3d", "2w"]) await file.handOver(ttl);
             return file;
         }));
         await tempFile(undefined, (file) => { file.keep({ [given.ticket]: 1 }); throw 7; }).catch(say);
         say(warnings);
     """
     ticket, _ = sent()
-    handed, thrown, (bare_number, unawaited) = run(body, ticket=ticket)
+    handed, thrown, (unawaited,) = run(body, ticket=ticket)
     assert {each.ttl for each in admin.list_leases(resource=handed)} >= {10 * 86_400, 14 * 86_400}
-    assert bare_number.startswith("handOver(3600) means 3.6 s")
     assert (thrown, f"{ticket[:8]}[hidden]" in unawaited, ticket[:12] in unawaited) == (7, True, False)
 
 
@@ -153,6 +137,29 @@ def test_i1_block_waits_for_the_promises_that_its_body_returns(started):
             running.tell()
             assert str(running.said()).count("returned failed: no disk") == failures
         running.rest()
+
+
+def test_i21_ticket_needs_a_unit(run):
+    """A number that was meant as seconds would give the file up after a thousandth of the time."""
+    (refusal,) = run("await tempFile((file) => failure(file.handOver(3600)).then(say))")
+    assert refusal.startswith("INVALID_ARGUMENT ttl: must be a text with its unit")
+
+
+def test_i21_failed_job_deletes_only_what_it_has_made(run, admin, folder):
+    body = """
+        const session = await (await connect()).session();
+        for (const path of given.paths) {
+            const render = () => Promise.reject(void fs.appendFileSync(path, ""));
+            const options = { cleanup: { handler: "file", path }, keepResource: true };
+            await session.withLease(path, options, render).catch(() => say("failed"));
+        }
+        await session.close();
+        say(warnings);
+    """
+    (old := folder / "old invoice").write_text("paid")
+    assert run(body, paths=[old, folder / "new invoice"]) == ["failed", "failed", []]
+    goes(folder / "new invoice")
+    assert (old.read_text(), standing(admin, old)) == ("paid", "kept")
 
 
 def test_i21_block_keeps_nothing_if_a_promise_that_it_returns_fails(run, folder):

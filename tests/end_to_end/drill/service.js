@@ -52,7 +52,7 @@ async function run({ block, call, steps, ticket, path }) {
   const truck = await connected;
   const calls = {
     temp_file: () => truck.tempFile(body),
-    take_over: () => truck.use(ticket, (thing) => body(thing).then(() => thing.endTicket())),
+    receive: () => truck.use(ticket, (thing) => body(thing).then(() => thing.endTicket())),
     use: () => truck.use(path, body),
     lease: () => leaseAndKeep(block, body),
   };
