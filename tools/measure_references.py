@@ -157,7 +157,7 @@ def format_handlers(root: Path, server: EmbeddedPostgres) -> str:
     secret.write_text(server.dsn.replace("@", f":{server.password_file.read_text(encoding='utf-8')}@"))
     secret.chmod(0o600)
     app = {"kind": "sql", "dsn": {"file": str(secret)}, "references": declare(root)}
-    return tomlkit.dumps({"handlers": {"media": {"kind": "file", "roots": [str(root)]}, "app": app}})
+    return tomlkit.dumps({"handlers": {"media": {"kind": "file", "roots": [str(root)], "trash": "0s"}, "app": app}})
 
 
 async def measure(root: Path, server: EmbeddedPostgres, files: int, rounds: int, referenced: int) -> list[Row]:

@@ -250,7 +250,7 @@ def test_storage_that_assigns_the_owner_takes_folders(new_app, open_folder, monk
     (root := open_folder / "root").mkdir()
     subprocess.run([program("bindfs"), "--force-user=61003", "--perms=a+rwX", "--chmod-deny", source, root], check=True)
     request.addfinalizer(lambda: subprocess.run([program("umount"), "--lazy", root], check=True))
-    handlers = f'[handlers.efs]\nkind = "file"\nroots = ["{root}"]\ndirectories = true\n'
+    handlers = f'[handlers.efs]\nkind = "file"\nroots = ["{root}"]\ndirectories = true\ntrash = "0s"\n'
     with node_of(open_folder, monkeypatch, handlers, user=(NODES_USER, SHARED_GROUP)), ordinary(new_app) as app:
         with app.temp_dir(root) as work, app.temp_file(root) as file:
             (work / "a").touch()

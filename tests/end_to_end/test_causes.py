@@ -12,6 +12,7 @@ HANDLERS = """
 [handlers.files]
 kind = "file"
 roots = ["{root}"]
+trash = "0s"
 """
 CAUSES = set(HistoryCause) - {HistoryCause.REFERENCED, HistoryCause.DROPPED, HistoryCause.UNKNOWN}
 """Those that commands bring about. The others need a database, or a history of an old version."""

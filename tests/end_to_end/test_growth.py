@@ -54,7 +54,7 @@ def lay_out(cluster, number):
         "cluster": {"id": "growing", "initial_grace_min": "2s", "members": members},
         "api_tls": {"listen": places(cluster, number)["api"], "certificate": "api.pem", "key": "api.key"},
         "access": {"mode": "enforce", "grants": "grants.toml"},
-        "handlers": {"file": {"roots": [str(cluster.files)], "default_root": True, "directories": True}},
+        "handlers": {"file": {"roots": [str(cluster.files)], "default_root": True, "directories": True, "trash": "0s"}},
     }
     (path := folder / f"{name}.toml").write_text(tomlkit.dumps(config))
     cluster.nodes[name] = Node(name, plain, "", folder / name, path, folder / f"{name}.log", NO_PROCESS)

@@ -18,7 +18,7 @@ from tests.unit.cli.running import as_printed
 pytestmark = pytest.mark.long
 
 FILES = 30
-ROOT_HANDLER = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\n'
+ROOT_HANDLER = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\ntrash = "0s"\n'
 
 
 class Site:

@@ -87,7 +87,7 @@ def as_ordinary_user():
         os.setresuid(0, 0, 0)
 
 
-@pytest.mark.parametrize("trash", ["", "1h"], ids=["deleting", "trash"])
+@pytest.mark.parametrize("trash", ["0s", "1h"], ids=["deleting", "trash"])
 @pytest.mark.parametrize("uses_batches", [True, False], ids=["batches", "one by one"])
 class TestFile(HandlerTests):
     @pytest.fixture

@@ -22,7 +22,7 @@ def clean_late(root, elsewhere, change, period):
         rename_no_replace(folder, old, *arguments, **options)
 
     async def attempt():
-        async with file_handler(root, trash=period) as handler:
+        async with file_handler(root, trash=period or "0s") as handler:
             with mock.patch.object(trash if period else removal, "rename_no_replace", late):
                 return (await clean(handler, "staging/cover")).error
 

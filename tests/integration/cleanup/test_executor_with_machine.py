@@ -33,7 +33,7 @@ def root(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def registry(root: Path) -> AsyncIterator[HandlerRegistry]:
-    settings = [HandlerSettings(name="file", kind="file", options={"roots": [str(root)]})]
+    settings = [HandlerSettings(name="file", kind="file", options={"roots": [str(root)], "trash": "0s"})]
     made = build_registry(settings, run_blocking=run_directly)
     await made.start()
     yield made

@@ -12,7 +12,7 @@ from tests.integration.cleanup.calls import call_of, clean, file_handler, observ
 from tests.support.trash import write
 
 
-@pytest.fixture(params=["", "7d"], ids=["deleted", "trashed"])
+@pytest.fixture(params=["0s", "7d"], ids=["deleted", "trashed"])
 async def handler(request, tmp_path):
     async with file_handler(tmp_path, directories=True, trash=request.param) as started:
         yield started

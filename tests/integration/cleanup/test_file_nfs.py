@@ -60,7 +60,7 @@ async def test_i14_a_thing_is_put_back_if_its_folder_has_moved(root, like_nfs, m
                 (root / "staging").symlink_to("album")
         walk.rename_no_replace(folder, old, *arguments, **options)
 
-    async with file_handler(root, trash=period) as handler:
+    async with file_handler(root, trash=period or "0s") as handler:
         monkeypatch.setattr(trash if period else removal, "rename_no_replace", late)
         assert "put back" in (await clean(handler, "staging/cover")).error
     assert (root / "album/cover").read_text() == "a picture"
@@ -109,7 +109,7 @@ async def test_i14_reusable_name_that_goes_to_the_trash_counts_as_cached(root, r
         (root.parent / "etab").write_text(f"{root.parent}\t10.0.0.0/24(rw,sync)\n")
     (root / "gt0abcdefghijklm").mkdir()
     paths = ("staging", "staging/cover", "missing", "gt0abcdefghijklm")
-    async with file_handler(root, trash=period, directories=True) as handler:
+    async with file_handler(root, trash=period or "0s", directories=True) as handler:
         found = {path: await inspect(handler, path) for path in paths}
     cached = [path for path in paths if found[path].is_cached]
     assert cached == (["staging", "staging/cover"] if period and side != "local" else [])

@@ -209,7 +209,7 @@ async def test_concurrent_threads_remove_all_files(root: Path) -> None:
     count = 200
     for number in range(count):
         (root / "uploads" / str(number)).write_text(str(number))
-    handler = make_file_handler_factory(asyncio.to_thread)({"roots": [str(root)]}, "file")
+    handler = make_file_handler_factory(asyncio.to_thread)({"roots": [str(root)], "trash": "0s"}, "file")
     await handler.start()
     try:
         results = await asyncio.gather(*(clean_own(handler, number, token=1_000 - number) for number in range(count)))

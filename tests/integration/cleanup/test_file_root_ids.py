@@ -30,7 +30,7 @@ def root(tmp_path):
 
 @asynccontextmanager
 async def started(root, markers, run_blocking=run_directly):
-    handler = make_file_handler_factory(run_blocking, markers)({"roots": [str(root)]}, "file")
+    handler = make_file_handler_factory(run_blocking, markers)({"roots": [str(root)], "trash": "0s"}, "file")
     await handler.start()
     try:
         yield handler

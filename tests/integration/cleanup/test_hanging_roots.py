@@ -59,8 +59,8 @@ async def test_i4_hanging_root_delays_no_other_root(
     async with threads_of_a_node() as run_blocking:
         make = make_file_handler_factory(run_blocking)
         roots = [str(tmp_path / "disk"), str(tmp_path / "share")]
-        both = make({"roots": roots, "directories": directories}, "both")
-        other = make({"roots": [str(tmp_path / "other")]}, "other")
+        both = make({"roots": roots, "directories": directories, "trash": "0s"}, "both")
+        other = make({"roots": [str(tmp_path / "other")], "trash": "0s"}, "other")
         await both.start()
         await other.start()
         given_up = [asyncio.create_task(both.observe({"root": "share", "path": "42"})) for _ in range(CALLS)]
@@ -89,7 +89,9 @@ async def test_i4_large_removals_do_not_block_observe(
     for number in range(HOPS_MAX):
         (tmp_path / f"large-{number}" / "part").mkdir(parents=True)
     async with threads_of_a_node() as run_blocking:
-        files = make_file_handler_factory(run_blocking)({"roots": [str(tmp_path)], "directories": True}, "files")
+        files = make_file_handler_factory(run_blocking)(
+            {"roots": [str(tmp_path)], "directories": True, "trash": "0s"}, "files"
+        )
         await files.start()
         removing = [asyncio.create_task(clean(files, f"large-{each}", generation=each + 1)) for each in range(HOPS_MAX)]
         for _ in removing:

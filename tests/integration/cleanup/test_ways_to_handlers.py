@@ -403,7 +403,7 @@ async def test_row_batches_are_reserved_through_a_wrapper():
 async def test_problem_of_a_root_keeps_its_reason(root, monkeypatch, wrap, reason):
     markers = Markers(joined=reason == "root_not_marked")
     folder = root / "missing" if reason == "handler_disabled" else root
-    handler = make_file_handler_factory(run_directly, markers)({"roots": {"a": str(folder)}}, "file")
+    handler = make_file_handler_factory(run_directly, markers)({"roots": {"a": str(folder)}, "trash": "0s"}, "file")
     if reason == "root_not_writable":
         monkeypatch.setattr(os, "access", lambda *_, **__: False)
     elif reason == "root_locked":

@@ -90,6 +90,7 @@ def beside(old: Kept, folder: Path, data_dir: Path) -> Kept:
     config = tomlkit.parse(new.config.read_text())
     config["node"]["data_dir"] = str(data_dir)
     config["handlers"]["file"]["roots"] = {"files": str(old.place.files)}
+    config["handlers"]["file"]["trash"] = "0s"
     new.config.write_text(tomlkit.dumps(config))
     return new
 
