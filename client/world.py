@@ -56,6 +56,8 @@ class World:
 
     The labels identify the program, because all such leases on a host share one holder name.
     """
+    has_disk: bool = False
+    """Whether leased files are on a real disk, and so must be synced before they are kept."""
 
 
 def boottime_ns() -> int:
@@ -141,4 +143,5 @@ def real_world() -> World:
         lambda: f"{prefix}-{os.getpid():x}-{next(numbers):x}",
         own_thread=True,
         labels=build_program_labels(str((sys.argv or [""])[0])),
+        has_disk=True,
     )

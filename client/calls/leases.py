@@ -21,6 +21,7 @@ from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
+from garbagetruck.client.calls.syncing import sync_leased_files
 from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
@@ -369,8 +370,8 @@ class Leases(ShortTracebacks):
 
         Args:
             leases: A lease or its id, or a list or tuple of them.
-            keep_resource: Make the resource permanent, so that it is not cleaned. Other holders' leases are not
-                affected.
+            keep_resource: Make the resource permanent, so that it is not cleaned. Its files are synced to the disk
+                first. Other holders' leases are not affected.
             on_behalf: Set this if you are not the holder. The cleanup then waits until the lease would have expired.
             reason: Why you end another holder's lease, for the history.
             timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
@@ -381,6 +382,7 @@ class Leases(ShortTracebacks):
         Raises:
             LeaseEnded: A single lease was given, and it had already expired.
             LeaseNotFound: A single lease was given, and the cluster does not know it.
+            OSError: A file could not be synced. Its lease goes on, and so do the others of its batch.
         """
         if isinstance(leases, One) and (reason or on_behalf):  # Only the batch RPC takes a reason and an actor.
             (error,) = await self.release(
@@ -392,6 +394,8 @@ class Leases(ShortTracebacks):
         incarnation = self._caller.connection.incarnation.number
         if isinstance(leases, One):
             lease_id = lease_id_of(leases)
+            if keep_resource:
+                await sync_leased_files(self._caller, (lease_id,))
             with self._held.marking_lost_on_error(lease_id):
                 await self._calls.release(lease_id, timeout, keep_resource=keep_resource)
             self._held.note_release(lease_id, None)
@@ -401,6 +405,8 @@ class Leases(ShortTracebacks):
         results: list[GarbageTruckError | None] = []
         for batch in batched(leases, BATCH_ITEMS_MAX):
             ids = [lease_id_of(lease) for lease in batch]
+            if keep_resource:
+                await sync_leased_files(self._caller, ids)
             answer = await self._calls.release_many(
                 ids, timeout, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason
             )
