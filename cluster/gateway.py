@@ -125,6 +125,10 @@ class StoreUnavailable(Exception):
     """A handler cannot say what its store has. The message says why."""
 
 
+class TargetUnobservable(Exception):
+    """A handler cannot tell whether a target exists, and asking again will not help. The message says why."""
+
+
 class CleanupResolver(Protocol):
     """The API's view of the registered handlers."""
 
@@ -200,6 +204,11 @@ class CleanupResolver(Protocol):
             return Presence.UNKNOWN
         return Presence.FILE if is_there else Presence.ABSENT
 
+    async def is_target_there(self, cleanup: CleanupSpec) -> bool:
+        """Return whether the target exists, and never guess. Raises `TargetUnobservable` or `StoreUnavailable`."""
+        del cleanup
+        raise TargetUnobservable("it does not look at its targets")
+
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
         """Return what the handler's store and trash have of the target, or None if the handler cannot search them.
 
@@ -227,6 +236,8 @@ class WorkerCalls(Protocol):
 
     async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
         """Send a validated `WorkerService` or `ListHandlers` request to the leader, and return the response.
+
+        An `AcquireRequest` has a worker observe the target of its `cleanup`, and returns the `TaskAnswer`.
 
         `grant` holds the caller's permissions. The call is idempotent. Raises `WorkerRefused` or `OperatingError`.
         """

@@ -76,6 +76,11 @@ class Recorder(Handler):
         target = self.canonical_target(parameters)
         return NOT_OBSERVED if self._gone.isdisjoint((target, *parent_paths(target))) else ABSENT
 
+    def has_target(self, parameters: Mapping[str, str]) -> bool:
+        """Return True only for a file that is in one of the stub's folders. Everything else counts as new."""
+        path = parameters.get("path", "")
+        return bool(path) and any(Path(root.location, path).exists() for root in self.roots)
+
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         self._gone.add(call.target)

@@ -18,7 +18,9 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import (
     access,
+    earlier_things,
     errors,
+    leased_files,
     marked_things,
     pages,
     place_acquires,
@@ -78,6 +80,8 @@ A program that requests an even shorter grace wants an immediate deletion, and a
 """
 USE_SESSION = "use a session of this holder"
 
+_CheckedItem = tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]
+
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
     await _prefetch_state_for_acquires(call, (request,))
@@ -94,6 +98,8 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
     ):
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
+    if request.keeps_on_success:
+        await earlier_things.keep(call, operation)
     outcome: Outcome | CallError
     if call.node.references.list_places():
         (outcome,) = await place_acquires.commit(call, (request,), (operation,))
@@ -133,7 +139,7 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
     sessions = list({item.session_id for item in items} - {""}) if call.rights.checked else []
     foreign = {sessions[position] for position in await access.find_positions_of_other_holders(call, sessions)}
     response = lease_pb2.BatchAcquireResponse()
-    sent: list[tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]] = []
+    sent: list[_CheckedItem] = []
     denied: list[lease_pb2.AcquireItem] = []
     for position, item in enumerate(items):
         if position % ITEMS_PER_SLICE == 0:
@@ -150,6 +156,7 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
                 denied.append(item)
     if denied:
         await access.record_sign_of_life_for_denied_acquires(call, denied, has_allowed_items=bool(sent))
+    sent = await _keep_earlier_things(call, sent)
     if sent and not call.request_id and all(operation.request_id for _, operation, _ in sent):
         # Every item has its own request id, so mark the whole call as safe to retry.
         call.request_id = sent[0][1].request_id
@@ -167,6 +174,22 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
         except CallError as error:
             result.error.CopyFrom(error.status())
     return response
+
+
+async def _keep_earlier_things(call: Call, items: list[_CheckedItem]) -> list[_CheckedItem]:
+    """Prepare the items that keep on success. Return all items but those that this refuses, which get their errors."""
+
+    async def keep(result: lease_pb2.AcquireResult, operation: AcquireLease) -> None:
+        try:
+            await earlier_things.keep(call, operation)
+        except CallError as error:
+            result.error.CopyFrom(error.status())
+
+    keeps = [keep(result, operation) for result, operation, item in items if item.keeps_on_success]
+    if not keeps:
+        return items
+    await asyncio.gather(*keeps)
+    return [(result, operation, item) for result, operation, item in items if not result.HasField("error")]
 
 
 async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) -> lease_pb2.CheckAcquiresResponse:
@@ -425,7 +448,9 @@ async def get_lease(call: Call, request: lease_pb2.GetLeaseRequest) -> lease_pb2
         )
     if not call.rights.owns(lease.holder) and not call.rights.grant.covers(lease.namespace, lease.resource):
         call.rights.deny("read this lease", call.rights.grant.resources)
-    return lease_pb2.GetLeaseResponse(lease=translate.lease_message(lease, view.machine))
+    message = translate.lease_message(lease, view.machine)
+    files = leased_files.locate(call, lease)
+    return lease_pb2.GetLeaseResponse(lease=message, files=files, knows_files=files is not None)
 
 
 async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease_pb2.ListLeasesResponse:

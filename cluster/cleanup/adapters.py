@@ -29,6 +29,7 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.space import Space
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
+from garbagetruck.cluster.cleanup.existence import ask_handler
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
@@ -179,11 +180,12 @@ class RegistryResolver(CleanupResolver):
 
     @override
     async def inspect_target(self, handler: str, parameters: Mapping[str, str]) -> Presence:
-        registered = self._registry.find(handler)
-        if registered is None:
-            raise StoreUnavailable(f"this node has no handler {handler!r}")
-        self._require_enabled(handler)
-        return await _find_presence(registered.handler, parameters)
+        return await _find_presence(self._get_enabled_handler(handler), parameters)
+
+    @override
+    async def is_target_there(self, cleanup: CleanupSpec) -> bool:
+        handler = self._get_enabled_handler(cleanup.handler)
+        return await ask_handler(handler, dict(cleanup.parameters), asks_application=bool(self.who_is_asked(cleanup)))
 
     @override
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
@@ -195,6 +197,13 @@ class RegistryResolver(CleanupResolver):
             return await finder.find_traces(parameters, namespace)
         except (ObservationError, InvalidParametersError, WrongStore) as error:
             raise StoreUnavailable(str(error)) from error
+
+    def _get_enabled_handler(self, handler: str) -> Handler:
+        registered = self._registry.find(handler)
+        if registered is None:
+            raise StoreUnavailable(f"this node has no handler {handler!r}")
+        self._require_enabled(handler)
+        return registered.handler
 
     def _require_enabled(self, handler: str) -> None:
         if (reason := self._registry.disabled.get(handler)) is not None:

@@ -37,10 +37,12 @@ def test_released_tickets_open_and_end(record, tmp_path):
             "kept": "kept",
         }
 
-        with truck.take_over(then["queue"]["kept"]) as kept:
+        with truck.use(then["queue"]["kept"]) as kept:
             assert kept.path.parent == up.files
-        with truck.take_over(then["queue"]["waiting"]) as waiting:
+            kept.end_ticket()
+        with truck.use(then["queue"]["waiting"]) as waiting:
             assert waiting.path.exists()
+            waiting.end_ticket()
         until(lambda: len(deleted(up)) > len(then["history"]))
         assert [row["target"] for row in deleted(up)[: -len(then["history"])]] == [
             f"file:{then['root']}/{waiting.path.name}"

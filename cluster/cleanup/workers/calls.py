@@ -1,4 +1,6 @@
-"""Routes the RPCs that only the leader's executor can answer to the leader: the workers' calls and `ListHandlers`.
+"""Routes the calls that only the leader's executor can answer to the leader.
+
+These are the workers' calls, `ListHandlers`, and the question to a worker whether the target of an acquire exists.
 
 A follower relays such a call over its connection to the leader, together with the caller's grant (permissions).
 
@@ -22,6 +24,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.cluster.cleanup.existence import ask_worker
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.workers.inherited import build_inherited_report
 from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded
@@ -32,7 +35,7 @@ from garbagetruck.cluster.replication.peers.forwarding import expect_response
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.replication.peers.wire import WorkRequest, WorkResponse
 from garbagetruck.cluster.replication.submit import NodeGateway
-from garbagetruck.v1 import cleanup_pb2, worker_pb2
+from garbagetruck.v1 import cleanup_pb2, lease_pb2, worker_pb2
 
 RELAYED_MAX = 4_096
 POLL_S_MAX = 10.0
@@ -45,6 +48,7 @@ _MESSAGES: Mapping[str, tuple[type[Message], type[Message]]] = {
     "Begin": (worker_pb2.BeginRequest, worker_pb2.BeginResponse),
     "Answer": (worker_pb2.AnswerRequest, worker_pb2.AnswerResponse),
     "ListHandlers": (cleanup_pb2.ListHandlersRequest, cleanup_pb2.ListHandlersResponse),
+    "Observe": (lease_pb2.AcquireRequest, worker_pb2.TaskAnswer),
 }
 _METHODS = {request: method for method, (request, _) in _MESSAGES.items()}
 
@@ -112,6 +116,8 @@ class NodeWorkerCalls(WorkerCalls):
                 return roster.begin(request, grant)
             case worker_pb2.AnswerRequest():
                 return await self._handle_answers(request, grant)
+            case lease_pb2.AcquireRequest():
+                return await ask_worker(self._executor.listing.registry, roster, request, timeout_s)
             case _:
                 return self._executor.listing.build_response(getattr(request, "host", ""))
 

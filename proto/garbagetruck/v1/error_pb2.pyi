@@ -202,7 +202,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Send a valid one. `access who` tests it.
     """
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 36
-    """The grant does not allow this call. Every refused renewal gets this, also one without credentials.
+    """The grant does not allow this call. Every refused renewal gets this, also one without credentials. A node that
+    enforces no grants refuses every user but its own and root in this way, with the metadata `served` = `own_user`.
     Remedy: Ask the operator, and keep renewing: the lease has not ended, and its resource will get a hold
     (docs/operations/security.md).
     """
@@ -273,7 +274,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: See `snapshot list`.
     """
     ERROR_REASON_HANDLER_DISABLED: _ErrorReason.ValueType  # 85
-    """The cleanup's handler did not start on this node, so the node cannot check the cleanup. Metadata: `handler`.
+    """The cleanup's handler did not start on this node, so the node cannot check the cleanup. With `keeps_on_success`:
+    its store or worker does not say whether the target exists. Metadata: `handler`.
     Remedy: Retry on another node. `status` says what is wrong.
     """
     ERROR_REASON_MEMORY_LOW: _ErrorReason.ValueType  # 86
@@ -499,7 +501,8 @@ ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 35
 Remedy: Send a valid one. `access who` tests it.
 """
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 36
-"""The grant does not allow this call. Every refused renewal gets this, also one without credentials.
+"""The grant does not allow this call. Every refused renewal gets this, also one without credentials. A node that
+enforces no grants refuses every user but its own and root in this way, with the metadata `served` = `own_user`.
 Remedy: Ask the operator, and keep renewing: the lease has not ended, and its resource will get a hold
 (docs/operations/security.md).
 """
@@ -570,7 +573,8 @@ ERROR_REASON_SNAPSHOT_NOT_FOUND: ErrorReason.ValueType  # 75
 Remedy: See `snapshot list`.
 """
 ERROR_REASON_HANDLER_DISABLED: ErrorReason.ValueType  # 85
-"""The cleanup's handler did not start on this node, so the node cannot check the cleanup. Metadata: `handler`.
+"""The cleanup's handler did not start on this node, so the node cannot check the cleanup. With `keeps_on_success`:
+its store or worker does not say whether the target exists. Metadata: `handler`.
 Remedy: Retry on another node. `status` says what is wrong.
 """
 ERROR_REASON_MEMORY_LOW: ErrorReason.ValueType  # 86

@@ -146,7 +146,7 @@ class CleanupSettings(_message.Message):
     SCRATCH_GRACE_MS_FIELD_NUMBER: _builtins.int
     grace_ms_min: _builtins.int
     """The least time that a resource is left alone after its last lease, in milliseconds, 0 to 31,536,000,000 (a year).
-    Default 2,000.
+    A new namespace begins with that of `default`.
     """
     attempts_max: _builtins.int
     """After how many failed attempts a cleanup is a dead letter, 1 to 1,000. Default 100."""

@@ -231,7 +231,7 @@ class FindOwnerResponse(_message.Message):
     ticket_was_used: _builtins.bool
     """A block has completed with this ticket before, so it has not protected the thing since."""
     doubt: _builtins.str
-    """Without `resource`: why the nodes cannot tell that the thing is permanent. A client warns once of each such text."""
+    """Without `resource`: why nothing protects the thing although it may be deleted, and the remedy. A client fails."""
     is_kept: _builtins.bool
     """The thing is kept. With `resource`, it lies within that resource's folder."""
     is_alone: _builtins.bool

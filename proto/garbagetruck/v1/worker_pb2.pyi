@@ -235,7 +235,7 @@ class Task(_message.Message):
     resource: _builtins.str
     """The resource's name."""
     generation: _builtins.int
-    """The resource's generation."""
+    """The resource's generation. 0 in an OBSERVE task that only asks whether the target exists, before a job leases it."""
     timeout_ms: _builtins.int
     """OBSERVE: answer FAILED if looking takes longer than this, in milliseconds."""
     identity: _builtins.str

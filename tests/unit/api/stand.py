@@ -166,6 +166,9 @@ class OnlyFiles(CleanupResolver):
     def has_workers(self, handler: str) -> bool:
         return False
 
+    async def is_target_there(self, cleanup: CleanupSpec) -> bool:
+        return False
+
     def disabled(self) -> Mapping[str, str]:
         return {}
 
