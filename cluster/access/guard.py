@@ -41,6 +41,7 @@ from garbagetruck.cluster.access.expiry import (
     most_urgent_expiry_in_chain,
 )
 from garbagetruck.cluster.access.grants import (
+    ALL,
     Grant,
     Grants,
     GrantsError,
@@ -49,7 +50,7 @@ from garbagetruck.cluster.access.grants import (
     parse_grants,
     read_grants_file,
 )
-from garbagetruck.cluster.access.history import History
+from garbagetruck.cluster.access.history import FORMER_MS, History
 from garbagetruck.cluster.access.local_users import OWN_USER_ONLY
 from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.machine.holders import AUTHORITY_MISSING
@@ -68,6 +69,8 @@ ROWS_MAX = 200
 WARNINGS_MAX = 100
 NOBODY = Grant("", "monitor", ())
 """The grant of a caller that is not authenticated."""
+ANY_HOLDER = Grant("", "client", (ALL,), holders=(ALL,))
+"""The former grant of another user, on a node that served other users not long ago. It never allows a call."""
 
 _log = structlog.get_logger(__name__)
 
@@ -150,6 +153,8 @@ class Access:
         """
         self.mode = Mode(mode)
         self.own_user_only = own_user_only
+        self.others_served_until_ms = 0
+        """When this node ceased to serve other users, or 0 if it never served them."""
         self.tls = tls
         self.wall_ms = wall_ms
         self.identifies_callers = self.mode is not Mode.OFF or tls is not None
@@ -416,6 +421,9 @@ class Access:
 
         Each returned grant has only its namespaces and holder names.
         """
+        if credentials.is_stranger:
+            until_ms = self.others_served_until_ms
+            return [ANY_HOLDER] if until_ms and self.wall_ms() < until_ms + FORMER_MS else []
         token = credentials.token_proof
         return self.history.find_grants_for_proofs(
             (token,) if token else self._parse_client_certificate(credentials).proofs

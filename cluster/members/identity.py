@@ -37,6 +37,7 @@ _UNFINISHED = _IDENTITY + UNFINISHED
 _LOCK = "lock"
 _RAFT = "raft"
 _OPEN_API = "api-was-open"
+_OWN_USER_SINCE = "own-user-since"
 LOST_AND_FOUND = "lost+found"
 """The folder at the top of every ext file system. A data folder on its own volume contains it even when unused."""
 
@@ -216,6 +217,19 @@ class DataFolder:
                 " out, and their resources would be deleted. Set api_tls.listen or node.api as before; after a `helm"
                 f" rollback`, go to a later revision. If no holder needs this node from outside, delete {mark}"
             )
+
+    def record_served_users(self, *, own_user_only: bool, has_run: bool, now_ms: int) -> int:
+        """Record whether the node serves only its own user. Return when it ceased to serve others, or else 0."""
+        mark = self.path / _OWN_USER_SINCE
+        if not own_user_only:
+            mark.unlink(missing_ok=True)
+            return 0
+        try:
+            return int(mark.read_bytes())
+        except FileNotFoundError, ValueError:
+            since_ms = now_ms if has_run else 0
+            self._replace_file_durably(mark, str(since_ms))
+            return since_ms
 
     def unlock(self) -> None:
         """Release the lock on the folder. This is idempotent."""

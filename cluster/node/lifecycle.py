@@ -189,6 +189,10 @@ async def _run_node(
             assert real.memory is not None, "a real process must be able to measure its memory"
             world = replace(real, disk=disk, clocks=clocks)
             node = ServerNode(cap_raft_log_size_settings(real.memory.limit_bytes(), settings), identity, world)
+        access = node.core.access
+        access.others_served_until_ms = folder.record_served_users(
+            own_user_only=access.own_user_only, has_run=identity.has_journal, now_ms=clocks.wall_ms()
+        )
         for difference in node.core.directory.find_configuration_mismatches():
             _log.warning("settings", warning=difference)
         try:

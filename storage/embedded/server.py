@@ -6,7 +6,7 @@
       data/          the server's files, which belong to another account if this process runs as root
       password       the password of the only database user, readable only by this process's user
       port           the port on which the server listens, which is reused after a restart
-      server.log
+      server.log     readable only by this process's user
 
 Invariants: the server requires the password, and listens only on 127.0.0.1 unless `options` override that. Its data
 folder is created atomically. The server outlives this process unless `stop` is called.
@@ -425,6 +425,8 @@ class EmbeddedPostgres:
         command = account.command(self._binaries.postgres, "-D", self._data_folder)
         for name, value in (options | self._options).items():
             command += ["-c", f"{name}={value}"]
+        self.log_file.touch()
+        self.log_file.chmod(PRIVATE)  # a failed statement is logged with the names in it
         with self.log_file.open("ab") as log:
             self._process = subprocess.Popen(  # noqa: S603  # runs an installed binary with arguments that we built
                 command, **_build_subprocess_options(), stdout=log, stderr=log, start_new_session=True

@@ -47,7 +47,7 @@ def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file():
             application = subprocess.Popen(as_user(BOB, [sys.executable, "-c", APPLICATION]), **pipes, **options)
             path = Path(application.stdout.readline().strip())
         with application, ready_node(serve, folder / "log"), garbagetruck.connect_sync(node.api, timeout=30) as root:
-            until(lambda: [each for each in root.list_resources() if each.holds], 60)
+            until(lambda: [each for each in root.resources.list() if each.holds], 60)
             application.kill()
             assert path.is_file()
             assert run(ANN, *GARBAGETRUCK, "resource", "list").returncode == 0

@@ -80,7 +80,7 @@ async def close(cluster, folder):
         await old.renew(lease.id)
     seen += await asyncio.to_thread(reader.run, *move, *wait)
     assert re.search(r"would be refused.*Renew", seen)
-    await reconfigure(cluster, folder, observe.replace('"observe"', '"enforce"'))
+    await reconfigure(cluster, folder, re.sub(r"insecure.*", "", observe).replace('"observe"', '"enforce"'))
     renew = f"garbagetruck lease renew {lease.id} --token-file resizer.token"
     refused = f"garbagetruck lease renew {lease.id}  # exits 6"
     looks = [f"garbagetruck {each} --token-file ann.token" for each in ("status -o json", "snapshot save saved")]

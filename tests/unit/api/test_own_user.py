@@ -10,11 +10,13 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.access.issuing import API_AUTHORITY, ensure_loopback_certificates
 from garbagetruck.cluster.access.local_users import OWN_USER_ONLY, LocalUsers, Owner
+from garbagetruck.cluster.members.identity import DataFolder
 from garbagetruck.cluster.raft.network import TcpNetwork
 from garbagetruck.cluster.raft.settings import RaftMember
 from tests.support.integrity import state_of
@@ -96,6 +98,26 @@ async def test_i12_refused_user_loses_nothing(method):
         assert await Caller(channel).reason(method, **named) == "PERMISSION_DENIED"
         api.gateway.apply(at_ms=api.gateway.clock_ms + 120_000)
         assert [each.id for each in (await earlier("GetResource", resource="a")).resource.holds] == ["holder-refused"]
+
+
+@pytest.mark.parametrize(("closed_days_ago", "is_held"), [(1, True), (32, False), (None, False)])
+async def test_i12_refused_listing_protects_only_where_others_were_served(closed_days_ago, is_held):
+    access = Access(own_user_only=True)
+    access.others_served_until_ms = access.wall_ms() - closed_days_ago * DAY_MS if closed_days_ago else 0
+    async with stand(access=access) as api, bobs_channel(api) as channel:
+        await Caller(api.channel).acquire("a", holder="app", cleanup=file("a"))
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 1_000)
+        assert await Caller(channel).reason("ListLeases") == "PERMISSION_DENIED"
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 120_000)
+        assert bool((await Caller(api.channel)("GetResource", resource="a")).resource.holds) is is_held
+
+
+def test_folder_remembers_when_it_closed_to_other_users(tmp_path):
+    def start(now_ms, *, own_user_only):
+        return DataFolder(tmp_path).record_served_users(own_user_only=own_user_only, has_run=now_ms > 1, now_ms=now_ms)
+
+    starts = enumerate([True, True, False, True, True], start=1)
+    assert [start(now_ms, own_user_only=each) for now_ms, each in starts] == [0, 0, 0, 4, 4]
 
 
 async def test_holder_that_died_during_its_renewal_gets_no_hold(monkeypatch):
