@@ -15,6 +15,7 @@ This module does not deal with the contents of the Raft journal.
 import json
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -90,6 +91,7 @@ class DataFolder:
           node.json      the node's identity
           lock           locked while a process uses this folder; contains its pid, for information only
           api-was-open   exists once the API has listened on an address other than loopback
+          own-user-since when the node ceased to serve other users, or 0; exists while it serves only its own
           raft/          the files of the Raft log
     """
 
@@ -228,7 +230,8 @@ class DataFolder:
             return int(mark.read_bytes())
         except FileNotFoundError, ValueError:
             since_ms = now_ms if has_run else 0
-            self._replace_file_durably(mark, str(since_ms))
+            with suppress(OSError, IdentityError):  # A full disk must not stop the node. The next start retries.
+                self._replace_file_durably(mark, str(since_ms))
             return since_ms
 
     def unlock(self) -> None:

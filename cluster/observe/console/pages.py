@@ -62,7 +62,7 @@ NOTICES = {
     ),
     Wait.PAUSED: (
         "Cleanups are paused",
-        "No paused cleanup starts until somebody ends the pause. A trash can still be purged.",
+        "No paused cleanup starts until somebody ends the pause. A trash is purged only if its disk runs short of space.",
     ),
     Wait.BREAKER: (
         "A handler keeps failing",
