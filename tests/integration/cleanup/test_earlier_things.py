@@ -167,7 +167,8 @@ async def test_i21_failed_job_loses_only_the_objects_that_it_made(cluster, plain
     for name, value in CREDENTIALS.items():
         (tmp_path / name).write_text(value)
     credentials = {name: {"file": str(tmp_path / name)} for name in CREDENTIALS}
-    cluster.handle("blobs", kind="s3", buckets={plain.name: ["*"]}, endpoint_url=plain.url, credentials=credentials)
+    access = {"endpoint_url": plain.url, "credentials": credentials}
+    cluster.handle("blobs", kind="s3", buckets={plain.name: ["*"]}, fence="none", **access)
     await plain.write("old.pdf")
     await plain.write("old/1")
     async with failing_job(["blobs:key=old.pdf", "blobs:prefix=old/", "blobs:key=new.pdf", "blobs:prefix=new/"]):
@@ -205,7 +206,7 @@ async def test_i17_job_is_refused_if_its_worker_cannot_look(truck, failing_job):
     async with working(truck, "carts", lambda _: True):
         with pytest.raises(InvalidArgument, match="`observe`"):
             await failing_job("carts:path=1").__aenter__()
-    assert await truck.resources.list() == []
+    assert [each async for each in truck.resources.list()] == []
 
 
 async def test_i17_job_is_refused_while_its_worker_is_absent(cluster, truck):
