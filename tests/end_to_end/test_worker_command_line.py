@@ -1,5 +1,6 @@
 """`garbagetruck worker`, `handler list` and --root, as real processes against a real node."""
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -9,10 +10,11 @@ import pytest
 
 from garbagetruck.base.hosts import HOST_FILE, ensure_host_id, host_id
 from garbagetruck.base.in_use import Lock
+from garbagetruck.cluster.handlers.file.trash import TRASH
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.cluster_fixtures.releases import NEWEST, code_of
-from tests.support.trash import in_trash, write
+from tests.support.trash import in_trash, throw_away, write
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
@@ -122,6 +124,24 @@ def test_files_are_removed_on_their_host(run, start, root):
     assert (listed["host"], listed["fences"], listed["grant"]) == (host, True, None)
     run(f"lease acquire own --ttl 1s --root {root} --cleanup host:path={HOST_FILE}", exits=1)
     assert "serves the handler 'host'" in run(f"worker disks --root {root}", exits=1)[1]
+
+
+def test_i21_a_worker_purges_nothing_of_a_paused_namespace(run, start, root, tmp_path):
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    asyncio.run(throw_away(elsewhere, "paused", trash="1s"))
+    (elsewhere / TRASH).rename(root / TRASH)
+    run("namespace set unpaused")
+    run("cleanup pause")
+    try:
+        worker = start("host", "--root", "scratch", "--trash", "1s")
+        write(root, "later")
+        lease = run.name("lease acquire later -n unpaused --ttl 1m --cleanup host:path=later", "--root", str(root))
+        run("lease release -n unpaused", lease)
+        until(lambda: worker.lines() and "later" not in in_trash(root))
+        assert in_trash(root) == ["paused"]
+    finally:
+        run("cleanup resume")
+    until(lambda: not in_trash(root))
 
 
 def test_i20_erase_leaves_no_copy_in_a_workers_trash(run, start, root):
