@@ -35,6 +35,10 @@ class PlainFiles(Handler):
         self._temporary_roots: list[TemporaryRoot] = []
 
     @override
+    def fences(self, parameters: Mapping[str, str]) -> bool:
+        return True  # as the real handler does, so that a test can lease a name again at once
+
+    @override
     async def start(self) -> None:
         self._temporary_roots = [self._mark_as_root(name, folder) for name, folder in self._folders.items()]
 

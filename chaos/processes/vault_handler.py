@@ -35,6 +35,10 @@ class VaultHandler(Handler):
         return f"vault:/{key}"
 
     @override
+    def fences(self, parameters: Mapping[str, str]) -> bool:
+        return True  # the vault compares the tokens
+
+    @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         return await asyncio.to_thread(self._clean, call.parameters["key"], call.fencing_token)
 

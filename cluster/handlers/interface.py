@@ -435,11 +435,13 @@ class Handler(ABC):
         blocks the resource's name and target for as long as a delayed call may still arrive. The handler's `embargo`
         setting overrides this method (see docs/operations/handlers.md).
 
+        By default, only a handler that implements `observe` fences, because its `clean` gets an identity to compare.
+
         Args:
             parameters: The cleanup parameters that the client sent.
         """
         del parameters
-        return True
+        return type(self).observe is not Handler.observe
 
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         """Return True if `observe` or `clean` may raise `Keep`, to make the resource permanent, for these parameters.

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.interface import ObservationError
+from garbagetruck.cluster.handlers.interface import Handler, ObservationError
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
@@ -62,6 +62,20 @@ def test_configured_embargo_overrides_default(can_fence: bool, set_ms: int | Non
     handler.can_fence = can_fence
     settings = HandlerSettings(name="a", kind="probe", options={}, embargo_ms=set_ms)
     assert Registered(settings, handler).embargo_ms({"name": "r"}) == wanted_ms
+
+
+def test_i21_plug_in_that_neither_observes_nor_says_that_it_fences_gets_an_embargo() -> None:
+    class Blind(Handler):
+        scheme = "blind"
+        canonical_target = ProbeHandler.canonical_target
+        clean = ProbeHandler.clean
+
+    class Observing(Blind):
+        observe = ProbeHandler.observe
+
+    settings = HandlerSettings(name="a", kind="probe", options={})
+    assert Registered(settings, Blind()).embargo_ms({}) == EMBARGO_MS
+    assert Registered(settings, Observing()).embargo_ms({}) == 0
 
 
 def test_plug_in_embargo_follows_its_fencing(
