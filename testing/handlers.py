@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.object_stores import OBJECT_STORES, ObjectStore
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
@@ -79,7 +80,7 @@ class Recorder(Handler):
     def has_target(self, parameters: Mapping[str, str]) -> bool:
         """Return True only for a file that is in one of the stub's folders. Everything else counts as new."""
         path = parameters.get("path", "")
-        return bool(path) and any(Path(root.location, path).exists() for root in self.roots)
+        return bool(path) and any(path_exists(Path(root.location, path)) for root in self.roots)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from garbagetruck.base.files import path_is_file
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.durability import make_durable
@@ -77,7 +78,7 @@ def _sync_files(files: Sequence[LeasedFile]) -> None:
 def _sees_root(file: LeasedFile) -> bool:
     marker = Path(file.root, ID_FILE)
     try:
-        return marker.is_file() and marker.read_text(errors="replace").strip() == file.root_id
+        return path_is_file(marker) and marker.read_text(errors="replace").strip() == file.root_id
     except OSError:
         return False
 

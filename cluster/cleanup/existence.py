@@ -87,7 +87,7 @@ async def ask_worker(
     covering = [each for each in workers if task.is_covered_by(each.grant)]
     if not covering:
         return _build_failure("none of its workers has a grant that covers this cleanup")
-    worker = max(covering, key=lambda each: each.free_capacity)
+    worker = max(covering, key=lambda each: (not each.offer.observes_nothing, each.free_capacity))
     answer = await roster.send_task(worker, task, begin_within_s=wait_s, answer_within_s=wait_s)
     who = f"worker {worker.offer.name}"
     if answer is None or answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
