@@ -230,7 +230,7 @@ class DataFolder:
             return int(mark.read_bytes())
         except FileNotFoundError, ValueError:
             since_ms = now_ms if has_run else 0
-            with suppress(OSError, IdentityError):  # A full disk must not stop the node. The next start retries.
+            with suppress(IdentityError):  # A full disk must not stop the node. The next start retries.
                 self._replace_file_durably(mark, str(since_ms))
             return since_ms
 

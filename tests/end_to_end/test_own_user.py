@@ -13,6 +13,7 @@ from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 from tests.integration.temporary.support import NODE
+from tests.programs import program
 from tests.support.users import ANN, BOB, as_user, needs_root
 from tests.support.waiting import until
 
@@ -25,9 +26,10 @@ with garbagetruck.temp_file(ttl=2) as file:
     sys.stdin.read()
 """
 BLOCK = "import garbagetruck\nwith garbagetruck.temp_file(): pass"
+NODE_BLOCK = 'require("garbagetruck-cluster").tempFile(() => {})'
 
 
-def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file():
+def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file(node_project):
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         node = lay_out_one_node(folder / "up")
@@ -36,8 +38,8 @@ def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file():
             each.chmod(mode)
         options = {"env": os.environ | {"GARBAGETRUCK_ENDPOINTS": node.api}, "cwd": "/", "text": True}
 
-        def run(user, *command):
-            return subprocess.run(as_user(user, command), capture_output=True, check=False, **options)
+        def run(user, *command, shown=()):
+            return subprocess.run(as_user(user, command, shown), capture_output=True, check=False, **options)
 
         serve = as_user(ANN, [*NODE, node.config])
         with ready_node([*serve, "--bootstrap"], folder / "log", os.environ | {"GARBAGETRUCK_ACCESS_INSECURE": "true"}):
@@ -55,3 +57,6 @@ def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file():
             command = run(BOB, *GARBAGETRUCK, "status", "--timeout=1h")
             assert (command.returncode, "access.insecure" in command.stderr) == (6, True), command.stderr
             assert "PermissionDenied: this node enforces no grants" in run(BOB, sys.executable, "-c", BLOCK).stderr
+            modules = node_project / "node_modules"
+            script = run(BOB, "env", f"NODE_PATH={modules}", program("node"), "-e", NODE_BLOCK, shown=[(modules,) * 2])
+            assert "this node enforces no grants" in script.stderr

@@ -62,7 +62,7 @@ NOTICES = {
     ),
     Wait.PAUSED: (
         "Cleanups are paused",
-        "No paused cleanup starts until somebody ends the pause. A trash is purged only if its disk runs short of space.",
+        "No paused cleanup starts until somebody ends the pause. A trash is purged only if its disk is nearly full.",
     ),
     Wait.BREAKER: (
         "A handler keeps failing",

@@ -20,7 +20,13 @@ async def test_the_ipv6_wildcard_needs_no_ipv6(monkeypatch):
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     monkeypatch.setattr(socket, "create_server", create_on_loopback)
     network = TcpNetwork(
-        tls=None, own_user_only=True, handshake_s=1, strangers_max=1, monotonic_ns=int, refuse=print, on_bug=pytest.fail
+        tls=None,
+        own_user_only=False,
+        handshake_s=1,
+        strangers_max=1,
+        monotonic_ns=int,
+        refuse=print,
+        on_bug=pytest.fail,
     )
     await network.listen(RaftMember("n1", "[::]:7301"), None)
     await network.close()

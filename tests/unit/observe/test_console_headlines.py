@@ -97,7 +97,7 @@ async def test_first_page_says_nothing_twice(site):
     sentences = [each.strip() for each in re.split(r"[.:] ", shown)]
     assert (shown.count(headline(page)[1]), shown.count("needs attention") <= 1) == (1, True)
     assert sentences.count("No paused cleanup starts until somebody ends the pause") == 1
-    assert "A trash can still be purged" in shown
+    assert "A trash is purged only if its disk is nearly full" in shown
 
 
 async def test_first_page_tells_of_early_purges(site):
