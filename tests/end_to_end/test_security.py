@@ -43,7 +43,7 @@ def test_trial_enforces_grants_and_cleans(tmp_path):
             seen = reader.run(*second_terminal)
         finally:
             cluster.terminate()
-    assert re.search(r"^(Error: .*)…", (ROOT / PAGE).read_text(), re.MULTILINE)[1] in seen
+    assert re.search(r"^(Error: grant .*)…", (ROOT / PAGE).read_text(), re.MULTILINE)[1] in seen
     assert "42.jpg': No such file" in seen
 
 
