@@ -72,7 +72,7 @@ class LocalUsers:
         """`remedy` tells the operator how to run without this check."""
         self._remedy = remedy
         self._kernel: socket.socket | None = None
-        self._users = (ROOT,)
+        self._users = {ROOT}
 
     def open(self) -> None:
         """Prove that the kernel can answer. Raise `OSError`, with the remedy, if it cannot."""
@@ -113,7 +113,7 @@ class LocalUsers:
         user = os.geteuid()
         if _stands_for_unmapped_users(user):
             raise OSError(f"its user id {user} also stands for every user from outside its user namespace")
-        self._users = (user, ROOT)
+        self._users = {user, ROOT}
         try:
             self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)
         except OSError as error:
