@@ -229,8 +229,12 @@ async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, admin, wi
         const cut = new Promise((resolve) => (go = resolve));
         const block = (name, options, step) => {
             const [path, cleanup] = [`${given.folder}/${name}`, { handler: "file", path: `${given.folder}/${name}` }];
-            fs.writeFileSync(path, "");
-            const body = async (lease) => (begun.push(name) > 2 && say(0), await cut, step(lease));
+            const body = async (lease) => {
+                fs.writeFileSync(path, "");
+                if (begun.push(name) > 2) say(0);
+                await cut;
+                return step(lease);
+            };
             return failure(session.withLease(path, { cleanup, ...options }, body));
         };
         const blocks = [
