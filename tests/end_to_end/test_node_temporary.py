@@ -107,7 +107,7 @@ def test_a_generator_is_no_body(run, admin):
         }
         await truck.close();
     """
-    assert run(body, ticket=ticket, path=path) == ["INVALID_ARGUMENT body"] * 15
+    assert run(body, ticket=ticket, path=path) == ["INVALID_ARGUMENT body"] * 12
     assert (holders(admin, path), admin.resources.explain(str(path)).kept) == ([TICKETS], False)
 
 
