@@ -60,7 +60,7 @@ async def nothing(task):
     pass
 
 async def main():
-    async with garbagetruck.connect(sys.argv[1]) as truck:
+    async with garbagetruck.connect(sys.argv[1], namespace="default", token="", tls=False) as truck:
         await truck.work(sys.argv[2], nothing, on_ready=lambda: print("ready", flush=True))
 
 asyncio.run(main())
@@ -68,7 +68,7 @@ asyncio.run(main())
     "sync": """
 import sys, garbagetruck
 
-with garbagetruck.connect_sync(sys.argv[1]) as truck:
+with garbagetruck.connect_sync(sys.argv[1], namespace="default", token="", tls=False) as truck:
     truck.work(sys.argv[2], lambda task: None, on_ready=lambda: print("ready", flush=True))
 """,
 }

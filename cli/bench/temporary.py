@@ -14,12 +14,13 @@ from collections.abc import Awaitable, Callable
 import garbagetruck
 from garbagetruck.cli.bench.load import WARM_UP_S, BenchError, Cost, Row, Run, Samples, run_closed_loop
 from garbagetruck.cli.bench.subject import NAMESPACE, Subject, new_id
+from garbagetruck.cli.bench.syncs import measure_syncs
 
 KINDS = ("temp_file", "lease", "lease_without_file")
 
 
 async def measure_temp_file(subject: Subject, run: Run) -> list[Row]:
-    """Measure `temp_file` blocks with the async client, and then with the sync client, and return one row for each."""
+    """Measure `temp_file` blocks with the async client, then with the sync client, and then the cost of a keep."""
     endpoints = subject.processes.endpoints
     root = subject.processes.files
 
@@ -46,12 +47,10 @@ async def measure_temp_file(subject: Subject, run: Run) -> list[Row]:
             first = await _measure_block_kinds_alternately(run, "async", time_async_block)
         sync_truck = garbagetruck.connect_sync(endpoints, namespace=NAMESPACE)
         with sync_truck, sync_truck.session() as sync_session:
-            return [
-                first,
-                await _measure_block_kinds_alternately(
-                    run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)
-                ),
-            ]
+            second = await _measure_block_kinds_alternately(
+                run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)
+            )
+            return [first, second, *await asyncio.to_thread(measure_syncs, sync_truck, run)]
     except garbagetruck.GarbageTruckError as error:
         raise BenchError(f"a block failed: {error}") from error
 

@@ -73,7 +73,8 @@ class Hosts:
         nodes = list(self.subject.processes.nodes.values())
         root = self.make_root(name)
         ready = asyncio.Event()
-        client = garbagetruck.connect(nodes[len(self.ids) % NODES].api, prefer_leader=False, token="", tls=False)
+        api = nodes[len(self.ids) % NODES].api
+        client = garbagetruck.connect(api, namespace="default", prefer_leader=False, token="", tls=False)
         truck = await self.stack.enter_async_context(client)
         work = truck.work(HANDLER, self._record_cleanup_start, root=root, name=name, on_ready=ready.set)
         await self.stack.enter_async_context(run_in_background(work))

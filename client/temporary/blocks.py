@@ -65,18 +65,18 @@ class AsyncTemporary(Protocol):
     async def keep(self, *, timeout: float | None = None) -> None:
         """Make the file or folder permanent under its current name, whatever the block does afterwards.
 
-        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning, unless another
-        lease may delete the file.
+        What you have written so far is first synced to the disk, so it survives a power failure.
 
         Args:
             timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
 
         Raises:
             InvalidArgument: The file is inside a temporary folder, or the block has `fallback=True`. Use `keep_as`
-                instead.
+                instead. Or the folder has a symbolic link to something temporary.
+            OSError: The disk has failed, so nothing is kept.
             LeaseLost: The file may already have been deleted.
             Gone: The file had no lease, and was removed before the keep was recorded.
-            Refused: The file is being erased. Or the keep cannot be recorded, and another lease may delete the file.
+            Refused: The file is being erased, or the cluster cannot record the keep, as when your grant forbids it.
             OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
             RuntimeError: The block is not open.
 
@@ -132,7 +132,9 @@ class AsyncTemporary(Protocol):
             The new ticket.
 
         Raises:
-            InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            InvalidArgument: `ttl` is not valid, the block has `fallback=True`, or the folder has a symbolic link to
+                something temporary.
+            OSError: The file cannot be synced to the disk, which happens before the ticket is made.
             ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
             Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
@@ -243,18 +245,18 @@ class Temporary(ShortTracebacks, ABC):
     def keep(self, *, timeout: float | None = None) -> None:
         """Make the file or folder permanent under its current name, whatever the block does afterwards.
 
-        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning, unless another
-        lease may delete the file.
+        What you have written so far is first synced to the disk, so it survives a power failure.
 
         Args:
             timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
 
         Raises:
             InvalidArgument: The file is inside a temporary folder, or the block has `fallback=True`. Use `keep_as`
-                instead.
+                instead. Or the folder has a symbolic link to something temporary.
+            OSError: The disk has failed, so nothing is kept.
             LeaseLost: The file may already have been deleted.
             Gone: The file had no lease, and was removed before the keep was recorded.
-            Refused: The file is being erased. Or the keep cannot be recorded, and another lease may delete the file.
+            Refused: The file is being erased, or the cluster cannot record the keep, as when your grant forbids it.
             OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
             RuntimeError: The block is not open.
 
@@ -321,7 +323,9 @@ class Temporary(ShortTracebacks, ABC):
             The new ticket.
 
         Raises:
-            InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            InvalidArgument: `ttl` is not valid, the block has `fallback=True`, or the folder has a symbolic link to
+                something temporary.
+            OSError: The file cannot be synced to the disk, which happens before the ticket is made.
             ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
             Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.

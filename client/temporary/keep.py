@@ -54,7 +54,7 @@ async def _make_permanent(block: BlockState, timeout: float | None) -> None:
         block.lease_block.record_file_location(place)
         await _release_lease_and_keep(block, block.lease_block.lease, timeout)
     elif place.root or place.mount:
-        await block.leasing.keep_if_possible(place, block.ticket, timeout)
+        await block.leasing.keep(place, block.ticket, timeout)
 
 
 async def _release_lease_and_keep(block: BlockState, lease: Lease, timeout: float | None) -> None:

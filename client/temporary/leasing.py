@@ -64,7 +64,6 @@ UNWANTED_TICKET_MS = 60_000
 
 After a failed `hand_over`, `end_undelivered_ticket` repeats the request to learn the ticket, and then ends it.
 """
-NOT_RECORDED = "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of an `Unavailable` error that do not mean an outage.
 
@@ -263,21 +262,6 @@ class Leasing:
             key = (self.caller.namespace, places.format_path_or_url(answer.place))
             self._leases.keeps.remember(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
         return answer
-
-    async def keep_if_possible(self, place: Place, ticket: str, timeout: float | None) -> None:
-        """Ask the cluster to record a path as permanent.
-
-        If the cluster refuses, and the end of a lease may cause the path to be deleted, raise the error. After any
-        other refusal, only warn.
-        """
-        try:
-            await self.keep(place, ticket, timeout)
-        except Refused as error:
-            if error.metadata.get("leased") != "no":
-                raise
-            self.warn_once(
-                f"keep {error.reason}", f"{places.format_path_or_url(place)} {NOT_RECORDED}: {error.message}"
-            )
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
         request.holder = await self._holder_name()

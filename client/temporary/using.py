@@ -1,7 +1,7 @@
 """The beginning of a `use` block: it finds the resource that owns a thing, and leases that.
 
 A path is protected together with the temporary folders that it leads through. A thing that no resource owns is
-permanent, and gets no lease.
+permanent, and gets no lease. If the cluster says that it may be deleted all the same, the block is refused (I21).
 """
 
 import os
@@ -11,7 +11,14 @@ from functools import partial
 from pathlib import Path
 
 from garbagetruck.base.roots import TICKET_PREFIX
-from garbagetruck.client.errors import Gone, LeaseLost, ResourceBeingCleaned, ResourceNotFound, invalid
+from garbagetruck.client.errors import (
+    Gone,
+    LeaseLost,
+    PreconditionFailed,
+    ResourceBeingCleaned,
+    ResourceNotFound,
+    invalid,
+)
 from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places
 from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState, Held
@@ -81,7 +88,10 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
         is_untracked = not (found.resource or found.is_kept)
         if is_untracked and (problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id)):
             raise invalid("path", problem)
-        if is_untracked and not found.doubt and _is_leased_by_open_block(block, location):
+        if found.doubt:
+            problem = f"`use` cannot protect {location}, which may be deleted meanwhile: {found.doubt}"
+            raise PreconditionFailed(problem, reason="NOT_PROTECTED")
+        if is_untracked and _is_leased_by_open_block(block, location):
             raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
         retried_errors = (ResourceNotFound, ResourceBeingCleaned) if retries_left else ()
         with suppress(*retried_errors):
@@ -94,8 +104,6 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
                 )
             if found.ticket_was_used:
                 logger.warning("the ticket of %s %s", location, USED_BEFORE)
-            if found.doubt:
-                block.leasing.warn_once(found.doubt, f"`use` protects nothing at {location}: {found.doubt}")
             return
 
 

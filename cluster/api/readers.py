@@ -36,8 +36,8 @@ class Offer(NamedTuple):
     obstacle: str = ""
 
     def describe_doubt(self) -> str:
-        """Return the reader's warning, or "". It names no file, because a client warns once of each text."""
-        return self.obstacle and f"it may be deleted once no row refers to it, and it has no lease: {self.obstacle}"
+        """Return why the reader must not go on, or ""."""
+        return self.obstacle and f"only its row holds it, and it can get no lease: {self.obstacle}"
 
 
 async def find_ownership(call: Call, file: RowFile, ticket: str) -> Ownership:
@@ -166,7 +166,8 @@ def _choose_resource(call: Call, file: RowFile, presence: Presence, ticket: str)
     if not file.place.is_recorded:
         return Offer(obstacle=f"the cluster has not yet recorded that rows hold the files of {file.place.location}")
     if not name:
-        return Offer(obstacle=f'grant "{call.rights.grant.name}" may not lease the files of {file.place.location}')
+        denied = f'grant "{call.rights.grant.name}" may not lease the files of {file.place.location}'
+        return Offer(obstacle=f"{denied}, which requires that place in its `resources` or `cleanups`")
     if presence is not Presence.FILE:
         return Offer(obstacle=PRESENCE_PROBLEMS[presence])
     if rival := places.explain_root_conflict(call, (file.cleanup,)):

@@ -1,16 +1,16 @@
 """TemporaryService: finds the resource that a client must lease for a path, keeps files, and creates and ends tickets.
 
 A "thing" is a file, folder or object. Its "owner" is the resource whose cleanup would delete it. A "drawn" name is a
-random name that a client generated for a temporary thing. A "doubt" is a warning that a thing without an owner may
-still not be permanent.
+random name that a client generated for a temporary thing. A "doubt" says why a thing without an owner may be deleted
+all the same. It makes a client refuse to use the thing.
 
 Invariants:
 - Owners are looked up by target, never by name, after a linearizable read. A thing is reported as having no owner only
   if no cleanup, however late, can delete it.
 - A response never names a resource that the caller may not lease. It reveals whether an untracked object exists only to
   a caller that may inspect the object.
-- A thing is reported as gone only if the cluster's state or the store says so. If neither shows that it is permanent,
-  the response includes a doubt (I17).
+- A thing is reported as gone only if the cluster's state or the store says so. If it gets no lease and may be deleted,
+  the response includes a doubt (I17), and otherwise none.
 - A file in a place whose files rows hold is never reported as permanent unless it is kept, and is never renamed (I19).
 - A thing that is marked for erasure is refused, whoever else holds it (I20): see `marked_things`.
 """
@@ -23,6 +23,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import (
     errors,
@@ -77,11 +78,12 @@ An attempt is repeated if another resource has come to track the file between th
 NOT_LEASED: dict[str, Any] = {"leased": "no"}
 """The error metadata for a refused keep of a file that has no lease.
 
-A client that receives this metadata only warns, instead of failing.
+It tells a client that the file is in no immediate danger.
 """
 LEASED_ELSEWHERE: dict[str, Any] = {"leased": "elsewhere"}
 """The error metadata for a call that is refused because another tenant has leased the file."""
-MAY_NOT_ASK = 'grant "{}" may not ask whether objects exist outside its `cleanups`'
+AFTER_RESTORE = "try again when it has finished waiting for holders to come back"
+MOUNT_WHOLE_ROOT = "mount the whole root at the same path as on the nodes"
 NO_TEMP_DIR = "use `temp_file` there, or give the temporary folder a `dir` outside it"
 
 PlaceOrTicketRequest = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_pb2.HandOverRequest
@@ -214,22 +216,18 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     if thing.row_file and thing.is_left_to_rows and not _has_open_ticket_on_owner(call, request, thing):
         return await _respond_to_reader(call, request, thing, thing.row_file)
     cleanup = thing.cleanup if thing.ownership.owner is None else None
-    doubt = ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
         if request.ticket or call.rights.effective_grant.may_scan(cleanup.target):
             await _require_object_exists(call, thing.place, cleanup)
             # Look again, because the object may have been leased and written while the bucket was being asked.
             thing = await _look_up_requested_file(call, request)
         elif not thing.ownership.is_kept:
-            doubt = _warning_for_unverified_object(call, thing.place)
+            _refuse_object_that_was_temporary(call, thing.place)
     elif thing.cleanup is None and places.is_in_bucket(thing.place):
-        doubt = await places.require_no_missing_bucket_handler(call, thing.place)
+        await places.require_no_missing_bucket_handler(call, thing.place)
     found = thing.ownership
     if (owner := found.owner) is None:
-        if found.is_kept or request.ticket:
-            doubt = ""
-        elif not doubt:
-            doubt = _explain_deletion_risk(call, thing)
+        doubt = "" if found.is_kept or request.ticket else _explain_deletion_risk(call, thing)
         return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept)
     may_be_referenced = thing.cleanup and rows.find_place_for(call.node.references, thing.cleanup.target)
     return temporary_pb2.FindOwnerResponse(
@@ -308,18 +306,40 @@ def _explain_deletion_risk(call: Call, thing: _Thing) -> str:
     is_waiting_after_restore = None not in (machine.quarantine_left_ms, machine.wait_left_ms(call.namespace))
     if is_waiting_after_restore:  # The program that created the file may still return and lease it again.
         if DRAWN_NAME.search(place.path):
-            raise _owner_unknown_error(
-                place, "the cluster was restored; try again when it has finished waiting for holders to come back"
-            )
+            raise _owner_unknown_error(place, f"the cluster was restored; {AFTER_RESTORE}")
         if thing.cleanup is not None:
-            return "the cluster was restored, and may have lost the lease of the program that created it"
+            lost = "the cluster was restored, and may have lost the lease of the program that created it"
+            return f"{lost}; {AFTER_RESTORE}"
     if thing.cleanup is None and places.is_in_bucket(place) and DRAWN_NAME.search(place.path):
-        return "it has a temporary name, but lies in no root of this cluster, so another cluster may clean it"
-    return _hidden_root_warning(call, place)
+        foreign = "it has a temporary name, but lies in no root of this cluster, so another cluster may clean it"
+        return f"{foreign}; use a client of that cluster, or give a permanent copy another name"
+    if thing.cleanup is None and _is_leased_in_recorded_bucket(call, place):
+        return "it has a lease, but this node has no handler for it; give the nodes that handler again"
+    if (hidden := _describe_hidden_root(call, place)) and _mounted_path_may_be_deleted(call, place):
+        return f"{hidden}; {MOUNT_WHOLE_ROOT}"
+    return ""
 
 
-def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
-    """Return a warning if the client may have mounted only a subfolder of a root, and so cannot see the root itself.
+def _is_leased_in_recorded_bucket(call: Call, place: temporary_pb2.Place) -> bool:
+    """Return True if an object that no handler matches now has an owner, whose cleanup waits for such a handler."""
+    machine = call.node.machine
+    url = places.to_object_url(place)
+    stores = (each for row in machine.stores().values() for each in row.stores)
+    prefixes = (each.prefix for each in stores if url and url.is_in_store(each.name, each.prefix))
+    return any(machine.find_ownership(f"{each}/{place.path}".removesuffix("/")).owner for each in prefixes)
+
+
+def _mounted_path_may_be_deleted(call: Call, place: temporary_pb2.Place) -> bool:
+    """Return True if a path whose root the client cannot see may have a lease, or may be in a place that rows hold.
+
+    The cluster has no record of a file that a row holds, so any path may be one.
+    """
+    has_local_rows = any(not is_object_url(each.location) for each in call.node.references.list_places())
+    return has_local_rows or places.mounted_path_may_be_leased(call, place)
+
+
+def _describe_hidden_root(call: Call, place: temporary_pb2.Place) -> str:
+    """Say so if the client may have mounted only a subfolder of a root, and so cannot see the root itself.
 
     Otherwise return "".
     """
@@ -330,11 +350,11 @@ def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
     )
 
 
-def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> str:
-    """Return the warning for a caller that is not allowed to learn whether the object exists in its bucket.
+def _refuse_object_that_was_temporary(call: Call, place: temporary_pb2.Place) -> None:
+    """Check an untracked object for a caller that is not allowed to learn whether it exists in its bucket.
 
-    In two cases, raise an error instead. If the object was cleaned and the caller may know that, raise `CallError`. If
-    the object's name is a randomly generated temporary name, deny access.
+    If the object was cleaned and the caller may know that, raise `CallError`. If its name is a randomly generated
+    temporary name, deny access. Any other object is permanent or absent, so no cleanup deletes it.
     """
     location = places.full_path_or_url(place)
     grant = call.rights.grant
@@ -343,7 +363,6 @@ def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> st
         raise _gone_error(place, "was cleaned")
     if DRAWN_NAME.search(place.path):
         _deny_lease_without_ticket(call, place)
-    return MAY_NOT_ASK.format(grant.name)
 
 
 def _deny_lease_without_ticket(call: Call, place: temporary_pb2.Place) -> None:
@@ -575,11 +594,8 @@ def _respond_as_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerR
     known to be permanent.
     """
     doubt = ""
-    if places.is_in_bucket(thing.place):
-        doubt = MAY_NOT_ASK.format(call.rights.grant.name)
-    else:
-        with suppress(CallError):
-            doubt = _explain_deletion_risk(call, thing)
+    with suppress(CallError):
+        doubt = _explain_deletion_risk(call, thing)
     return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt)
 
 
@@ -740,12 +756,10 @@ async def _require_outside_all_roots(
     """
     if places.is_in_bucket(place):
         await places.require_no_missing_bucket_handler(call, place, to_keep=True)
-    elif doubt := _hidden_root_warning(call, place):
+    elif doubt := _describe_hidden_root(call, place):
         what = "put the file there" if request.is_destination else "keep the file"
-        remedy = (
-            f"mount the whole root at the same path as on the nodes, or {what} from a program that sees the whole root"
-        )
-        details = {} if places.mounted_path_may_be_leased(call, place) else NOT_LEASED
+        remedy = f"{MOUNT_WHOLE_ROOT}, or {what} from a program that sees the whole root"
+        details = {} if _mounted_path_may_be_deleted(call, place) else NOT_LEASED
         message = f"place: {place.path} cannot be kept: {doubt}; {remedy}"
         raise errors.from_reason("INVALID_ARGUMENT", message, field="place", **details)
 

@@ -41,7 +41,7 @@ class Service:
         row = garbagetruck.Cleanup("app", statement="upload", id=str(upload_id))
         file = garbagetruck.Cleanup("file", path=str(upload_id))
         async with (
-            self.truck.session(ttl="30s", resume=True) as session,
+            self.truck.session(ttl="30s") as session,
             session.lease(f"uploads/{upload_id}", cleanup=[row, file], grace="1h", unkeep=unkeep) as lease,
         ):
             yield lease

@@ -73,7 +73,7 @@ def new_upload(upload_id: str) -> Iterator[None]:
     with (
         http_errors(),
         garbagetruck.connect_sync() as truck,
-        truck.session(resume=True) as session,
+        truck.session() as session,
         session.lease(folder, cleanup=cleanups, grace=PAUSE_SECONDS_MAX),
     ):
         yield

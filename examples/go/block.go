@@ -8,7 +8,6 @@ import (
 	"log"
 	"os"
 	"path"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -102,6 +101,12 @@ func (s *Session) leaseOwner(ctx context.Context, ticket string) (*Block, error)
 	if err != nil {
 		return nil, err
 	}
+	if owner.Doubt != "" {
+		if err := requireFile(local); err != nil {
+			return nil, err
+		}
+		return nil, fmt.Errorf("%s cannot be protected, and may be deleted meanwhile: %s", local, owner.Doubt)
+	}
 	block := &Block{
 		Path:    local,
 		session: s,
@@ -149,6 +154,9 @@ func (b *Block) End() {
 
 // HandOver returns a ticket, which protects the file for ttl even if no program is running. Close the file first.
 func (b *Block) HandOver(ctx context.Context, ttl time.Duration) (string, error) {
+	if err := makeDurable(b.Path, b.place.Root); err != nil {
+		return "", err
+	}
 	request := &pb.HandOverRequest{
 		Namespace:  b.session.cluster.Namespace,
 		RequestId:  newRequestID(),
@@ -178,6 +186,9 @@ func (b *Block) EndTicket(ctx context.Context) error {
 func (b *Block) Keep(ctx context.Context) error {
 	if b.isPart && !b.isKept {
 		return fmt.Errorf("%s is in a temporary folder, so it cannot be kept there; keep a copy", b.Path)
+	}
+	if err := makeDurable(b.Path, b.place.Root); err != nil {
+		return err
 	}
 	if b.isPart {
 		return nil // a keep through the lease would make the whole folder permanent
@@ -250,7 +261,7 @@ func (b *Block) KeepAs(ctx context.Context, name string) (string, error) {
 		return "", err
 	}
 	b.isRenamed = true
-	return destination, syncToDisk(filepath.Dir(destination))
+	return destination, syncParents(destination, b.place.Root)
 }
 
 // requireAlone fails if a rename would take the file away from a ticket or another lease, or if our lease is lost.

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"net"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -58,7 +59,12 @@ func Connect() (*Cluster, error) {
 
 	cluster := &Cluster{Namespace: os.Getenv("GARBAGETRUCK_NAMESPACE"), token: token}
 	for _, endpoint := range strings.Split(endpoints, ",") {
-		node, err := grpc.Dial(strings.TrimSpace(endpoint), transport, grpc.WithConnectParams(reconnect))
+		endpoint = strings.TrimSpace(endpoint)
+		if token != "" && !maySendToken(endpoint) {
+			remedy := "set GARBAGETRUCK_TLS_AUTHORITY, or else GARBAGETRUCK_INSECURE_PLAINTEXT=1"
+			return nil, fmt.Errorf("the token would travel to %s without TLS; %s", endpoint, remedy)
+		}
+		node, err := grpc.Dial(endpoint, transport, grpc.WithConnectParams(reconnect))
 		if err != nil {
 			return nil, err
 		}
@@ -75,6 +81,15 @@ func readToken() (string, error) {
 	content, err := os.ReadFile(file)
 	firstLine, _, _ := strings.Cut(string(content), "\n")
 	return strings.TrimSpace(firstLine), err
+}
+
+// maySendToken is false if the token would cross the network in clear, and the user has not allowed that.
+func maySendToken(endpoint string) bool {
+	if os.Getenv("GARBAGETRUCK_TLS_AUTHORITY") != "" || os.Getenv("GARBAGETRUCK_INSECURE_PLAINTEXT") == "1" {
+		return true
+	}
+	host, _, _ := net.SplitHostPort(endpoint)
+	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
 func transportOption() (grpc.DialOption, error) {

@@ -70,6 +70,34 @@ func createFolder(folder string) error {
 	return os.Chmod(folder, parent.Mode())
 }
 
+// makeDurable writes a file or tree to the disk, with the folders above it, so that it survives a power failure.
+func makeDurable(local, root string) error {
+	err := filepath.WalkDir(local, func(each string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if entry.IsDir() || entry.Type().IsRegular() {
+			return syncToDisk(each)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return syncParents(local, root)
+}
+
+// syncParents writes the folders between a file and its root to the disk. Any of them may be new.
+func syncParents(local, root string) error {
+	for len(local) > len(filepath.Clean(root)) {
+		local = filepath.Dir(local)
+		if err := syncToDisk(local); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // syncToDisk writes a file or a folder's entries to the disk.
 func syncToDisk(local string) error {
 	file, err := os.Open(local)

@@ -166,7 +166,7 @@ def import_prices(file: Path) -> None:
     import_id = uuid4()
     with (
         garbagetruck.connect_sync() as truck,
-        truck.session(ttl="30s", resume=True) as session,
+        truck.session(ttl="30s") as session,
         session.lease(f"imports/{import_id}", cleanup=f"prices:id={import_id}") as lease,
         connect() as database,
         file.open() as lines,
@@ -189,7 +189,7 @@ def lost_uploads() -> dict[str, Path]:
 def requeue() -> None:
     """A restored file is not tracked, and its old ticket stays `Gone`. So it gets a lease, and then a new ticket."""
     update = "UPDATE uploads SET ticket = %s, state = 'waiting', due = now() WHERE name = %s AND state = 'lost'"
-    with garbagetruck.connect_sync() as truck, truck.session(ttl="30s", resume=True) as session:
+    with garbagetruck.connect_sync() as truck, truck.session(ttl="30s") as session:
         for name, path in lost_uploads().items():
             if path.exists():
                 cleanup = garbagetruck.Cleanup("file", path=str(path))

@@ -54,7 +54,7 @@ async def put(service: str, path: str, **content: object) -> str:
 
 
 async def connect(app: web.Application) -> AsyncIterator[None]:
-    async with garbagetruck.connect(fail_fast=True) as truck, truck.session(resume=True) as app[SESSION]:
+    async with garbagetruck.connect(fail_fast=True) as truck, truck.session() as app[SESSION]:
         yield
 
 

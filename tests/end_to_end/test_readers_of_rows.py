@@ -197,8 +197,8 @@ def test_i19_place_has_no_temporary_or_leased_folder(site, block):
         assert "use `temp_file` there" in refused.entry["message"]
     folder = site.place / secrets.token_hex(4)
     folder.mkdir()
-    with block("use", folder) as reader, site.truck.temp_file(folder):
-        assert not reader.entry["leased"]
+    with block("use", folder) as reader:
+        assert "call `use` on each of its files" in reader.entry["message"]
     with pytest.raises(garbagetruck.InvalidArgument, match="no folder in or around"):
         site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("file", path=str(site.place)))
 

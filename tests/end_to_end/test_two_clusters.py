@@ -124,7 +124,7 @@ def is_permanent(side, path):
     try:
         with side.connect() as truck, truck.use(path) as thing:
             return thing.lease is None
-    except garbagetruck.InvalidArgument, garbagetruck.Unavailable:
+    except garbagetruck.InvalidArgument, garbagetruck.PreconditionFailed, garbagetruck.Unavailable:
         return False
 
 

@@ -145,17 +145,17 @@ def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Itera
         program.make_deletion_allowed_predicate(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     )
     session_id = lease.session_id if lease else ""
-    # If no node has the store's handler, `use` cannot protect an untracked key outside `tmp/`, and only logs a warning.
+    # If no node has the store's handler, `use` cannot ask whether an untracked key outside `tmp/` exists.
     had_no_handler = len(program.endpoints) == 1 and program.application.stores.has_lacked_handler
-    is_warned = had_no_handler and not lease and not thing.startswith(TEMPORARY)
+    is_unchecked = had_no_handler and not lease and not thing.startswith(TEMPORARY)
 
     def is_excused() -> bool:
         relies_on_keep = block.has_kept or not lease
         is_erased = relies_on_keep and any(oracle.was_marked_since(each, asked_ns) for each in things)
-        return is_warned or is_erased or is_lost() or oracle.may_lose_keep(thing)
+        return is_unchecked or is_erased or is_lost() or oracle.may_lose_keep(thing)
 
     block = Block(program.name, things, is_excused, session_id)
-    if not is_warned:
+    if not is_unchecked:
         program.application.erasures.check_grant("a block", [thing], asked_ns)
     oracle.check_block_start(block, lease.generation if lease else 0)
     with program.track_block(block, f"{thing} with {lease and lease.fencing_token}"):

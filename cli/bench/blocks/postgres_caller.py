@@ -17,6 +17,7 @@ import uvloop
 from garbagetruck.cli.bench.blocks.caller import CONTENT, follow_schedules
 from garbagetruck.cli.bench.lifecycle import GRACE_S
 from garbagetruck.cli.bench.postgres import INSERT
+from garbagetruck.client.durability import make_durable
 
 GRACE = timedelta(seconds=GRACE_S)
 LEASE = timedelta(seconds=10) + GRACE
@@ -54,6 +55,7 @@ def run_block(table: Table) -> Path:
 
 def run_upload(table: Table) -> Path:
     path = table.create_file()
+    make_durable(path)
     table.change_row(EXPIRE, path.name, TICKET)
     table.change_row(USE, path.name, LEASE)
     path.read_bytes()

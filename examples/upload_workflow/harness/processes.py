@@ -22,7 +22,7 @@ HANDLERS = """\
 [handlers.pictures]                # files below one folder, and nothing else
 kind = "file"
 roots = ["{store}"]
-trash = "0s"                       # the demo counts what is left on the disk; omit this to get a trash of 7 days
+trash = "0s"                       # the demo watches files being deleted; in production, leave this line out
 attempt_timeout = "3s"             # a new leader waits this long for its predecessor's attempts
 
 [handlers.index]                   # one request for each row

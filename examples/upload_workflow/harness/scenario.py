@@ -101,7 +101,9 @@ class Scenario:
 
     async def _kill_leader(self, endpoints: str) -> None:
         """Kill the leader with SIGKILL, and measure the time until the next acquire succeeds."""
-        async with garbagetruck.connect(endpoints, timeout=SCENARIO_S_MAX) as truck:
+        async with garbagetruck.connect(
+            endpoints, namespace="default", token="", tls=False, timeout=SCENARIO_S_MAX
+        ) as truck:
             before = await _status_with_leader(truck, after_term=0)
             killed_s = time.monotonic()
             if not self._processes.kill_nodes(before.leader_id):

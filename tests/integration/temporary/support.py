@@ -77,6 +77,7 @@ def node_of(folder, monkeypatch, handlers="", *, user=None, is_new=True):
     command = [*NODE, folder / "up/n1.toml", *["--bootstrap"] * is_new]
     if user:
         subprocess.run(["chown", "-R", f"{user[0]}:{user[1]}", folder / "up"], check=True)
+        monkeypatch.setenv("GARBAGETRUCK_ACCESS_INSECURE", "true")  # the application is yet another user
         reading = [f"--{each}-caps=+dac_read_search" for each in ("inh", "ambient")]
         command = [program("setpriv"), f"--reuid={user[0]}", f"--regid={user[1]}", "--clear-groups", *reading, *command]
     with ready_node(command, folder / "log"), garbagetruck.connect_sync(timeout=30) as truck:

@@ -1,6 +1,7 @@
 """What the real client meets in a place whose files rows hold: readers, holds, tickets and refusals (I19)."""
 
 import asyncio
+import re
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import permutations
@@ -151,11 +152,11 @@ async def test_i19_reader_outlasts_the_row_and_deletes_nothing(api, caplog, name
 
 async def test_readers_of_several_tenants_come_and_go_without_an_error(api):
     async def read(truck):
-        return [await outcome(truck.use(URL)) for _ in range(8)]
+        return [(await outcome(truck.use(URL))).partition(":")[0] for _ in range(8)]
 
     trucks = [api.admin, api.reader, api.prefixed, api.partner, api.guest] * 2
     results = await asyncio.gather(*map(read, trucks))
-    expected = [{"entered" if each is api.guest else "leased"} for each in trucks]
+    expected = [{"NOT_PROTECTED" if each is api.guest else "leased"} for each in trucks]
     assert list(map(set, results)) == expected
     assert owner(api) is None
 
@@ -292,11 +293,14 @@ async def test_i18_reader_of_a_folder_that_does_not_answer_is_told_to_try_again(
     assert (await caller("FindOwner", place=asked)).resource == "/srv/photos/a.jpg"
 
 
+async def is_unprotected(block, why=""):
+    assert re.match(f"NOT_PROTECTED: .*{why}", await outcome(block))
+
+
 @pytest.mark.parametrize("name", ["narrow", "guest"])
-async def test_reader_without_the_right_is_warned_and_learns_nothing(api, caplog, name):
-    assert await outcome(getattr(api, name).use(URL)) == "entered"
-    assert "may not lease the files" in caplog.text
-    assert await outcome(getattr(api, name).use(f"{PLACE}missing")) == "entered"
+async def test_i21_reader_without_the_right_is_refused_and_learns_nothing(api, name):
+    for url in (URL, f"{PLACE}missing"):
+        await is_unprotected(getattr(api, name).use(url), "may not lease the files")
 
 
 async def test_guest_cannot_protect_a_file_by_its_name(api):
@@ -339,11 +343,13 @@ async def upload(api, key=KEY):
     await api.prefixed.release(await api.prefixed.acquire("app/upload", ttl=60, grace="1d", cleanup=spec))
 
 
-@pytest.mark.parametrize(("name", "expected"), [("partner", "leased"), ("guest", "entered"), ("narrow", "entered")])
+@pytest.mark.parametrize(
+    ("name", "expected"), [("partner", "leased"), ("guest", "NOT_PROTECTED"), ("narrow", "NOT_PROTECTED")]
+)
 async def test_upload_that_a_row_holds_is_read_as_after_its_grace(api, name, expected):
     await upload(api)
     api.rows.holding = Holding(columns=("photos.key",))
-    assert await outcome(getattr(api, name).use(URL)) == expected
+    assert (await outcome(getattr(api, name).use(URL))).startswith(expected)
     assert api.gateway.machine.will_be_cleaned(owner(api))
 
 
@@ -373,50 +379,44 @@ async def test_ticket_of_a_reader_beside_an_upload_outlasts_the_row(api):
 
 @pytest.mark.parametrize("name", ["guest", "narrow"])
 @pytest.mark.parametrize("is_dropped", [False, True])
-async def test_resource_that_a_reader_cannot_join_only_warns(api, caplog, name, is_dropped):
+async def test_i21_reader_is_refused_beside_a_resource_that_it_cannot_join(api, name, is_dropped):
     if is_dropped:
         drop(api)
     async with api.reader.use(URL):
-        assert await outcome(getattr(api, name).use(URL)) == "entered"
-    assert "protects nothing" in caplog.text
+        await is_unprotected(getattr(api, name).use(URL))
 
 
 @pytest.mark.parametrize("limit", ["leases_max", "resources_max", "sessions_max", "leases_per_holder_max"])
-async def test_reader_beyond_a_quota_is_warned(api, caplog, limit):
+async def test_i21_reader_beyond_a_quota_is_refused(api, limit):
     await api.admin.namespaces.set("default", limits=Limits(**{limit: 1}))
     api.bucket.objects.add("ours/photos/other")
     async with api.reader.use(f"{PLACE}other") as other:
         assert other.lease
-        assert await outcome(api.reader.use(URL, ttl=11)) == "entered"
-    assert limit in caplog.text
+        await is_unprotected(api.reader.use(URL, ttl=11), limit)
 
 
-async def test_reader_is_warned_of_another_nodes_alarm_before_it_opens_a_session(api, caplog):
+async def test_i21_reader_is_told_of_another_nodes_alarm_before_it_opens_a_session(api):
     api.peers.statuses["n3"] = replace(api.peers.statuses["n3"], storage_low=True)
     with api.untouched():
-        assert await outcome(api.reader.use(URL)) == "entered"
-    assert reader_limits.ALARM in caplog.text
+        await is_unprotected(api.reader.use(URL), reader_limits.ALARM)
 
 
-async def test_reader_is_warned_of_an_alarm_that_has_just_begun(api, caplog):
+async def test_i21_reader_is_told_of_an_alarm_that_has_just_begun(api):
     def refuse():
         raise StorageLow("the disk of n3 is almost full")
 
     before_each_acquire(api, refuse)
-    assert await outcome(api.reader.use(URL)) == "entered"
-    assert reader_limits.ALARM in caplog.text
+    await is_unprotected(api.reader.use(URL), reader_limits.ALARM)
 
 
-async def test_reader_is_warned_before_the_place_is_recorded(unrecorded, caplog):
-    assert await outcome(unrecorded.reader.use(URL)) == "entered"
-    assert "has not yet recorded" in caplog.text
+async def test_i21_reader_is_refused_before_the_place_is_recorded(unrecorded):
+    await is_unprotected(unrecorded.reader.use(URL), "has not yet recorded")
 
 
-async def test_path_that_is_too_long_for_a_name_is_read_with_a_warning(api, caplog):
+async def test_i21_path_that_is_too_long_for_a_name_is_refused(api):
     key = "ours/photos/" + "/".join(["x" * 100] * 10)
     api.bucket.objects.add(key)
-    assert await outcome(api.reader.use(f"s3://media/{key}")) == "entered"
-    assert "too long" in caplog.text
+    await is_unprotected(api.reader.use(f"s3://media/{key}"), "too long")
 
 
 async def test_retried_acquire_of_a_reader_is_applied_once(api):
@@ -611,18 +611,19 @@ async def test_old_ticket_protects_a_file_whose_resource_was_forgotten(api, key,
         assert len(owner(api, key).leases) == 2
 
 
+async def hand_over_without_lease(api, key):
+    place = {"root": "s3://media", "path": key}
+    return await Caller(api.channel, "admin").reason("HandOver", place=place, secret=bytes(16), ttl_ms=9_000)
+
+
 async def test_i17_no_ticket_is_made_before_the_place_is_recorded(unrecorded):
-    async with unrecorded.admin.use(URL) as photo:
-        with pytest.raises(FeatureNotEnabled, match="would protect nothing"):
-            await photo.hand_over("1h")
+    assert await hand_over_without_lease(unrecorded, KEY) == "FEATURE_NOT_ENABLED"
 
 
 async def test_i17_no_ticket_is_made_for_a_file_that_cannot_be_protected(api):
     api.bucket.objects.add(key := "ours/photos/named.jpg")
     await api.admin.acquire(f"s3://media/{key}", ttl=60, cleanup=garbagetruck.Cleanup("media", key="ours/other"))
-    async with api.admin.use(f"s3://media/{key}") as photo:
-        with pytest.raises(garbagetruck.InvalidArgument, match="would protect nothing"):
-            await photo.hand_over("1h")
+    assert await hand_over_without_lease(api, key) == "INVALID_ARGUMENT"
 
 
 async def test_ticket_admits_to_no_other_file(api):
@@ -642,10 +643,9 @@ async def test_i14_keep_wins_over_a_dropped_row(api, keeper):
     assert owner(api) is None
 
 
-async def test_i17_keep_that_cannot_be_recorded_raises(api):
-    async with api.guest.use(URL) as photo:
-        with pytest.raises(garbagetruck.PermissionDenied):
-            await photo.keep()
+async def test_i17_keep_that_cannot_be_recorded_is_refused(api):
+    place = {"root": "s3://media", "path": KEY}
+    assert await Caller(api.channel, "guest").reason("Keep", place=place, holder="guest") == "PERMISSION_DENIED"
 
 
 async def test_i17_file_with_a_ticket_is_not_called_kept(api):

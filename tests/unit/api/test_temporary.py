@@ -1,5 +1,6 @@
 """What a node tells the real client about objects: to tenants, without a handler, and after a restore (I17)."""
 
+import re
 from collections import OrderedDict
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
@@ -73,11 +74,9 @@ async def test_i17_object_that_went_meanwhile_is_not_kept(api):
 
 
 @pytest.mark.parametrize("folder", ["s3://other/ours", "s3://media/other"])
-async def test_i17_object_of_another_cluster_is_not_called_permanent(api, caplog, folder):
+async def test_i21_object_of_another_cluster_is_not_called_permanent(api, folder):
     assert await outcome(api.admin.use(f"{folder}/named")) == "entered"
-    assert "protects nothing" not in caplog.text
-    assert await outcome(api.admin.use(f"{folder}/{DRAWN}")) == "entered"
-    assert "protects nothing" in caplog.text
+    assert re.match("NOT_PROTECTED: .*another cluster", await outcome(api.admin.use(f"{folder}/{DRAWN}")))
 
 
 @pytest.mark.parametrize("root", [{"root": "s3://media"}, {"root": "/srv/other", "root_id": "0" * 32}])
@@ -89,12 +88,11 @@ async def test_i17_ticket_of_a_cluster_with_the_same_id_is_not_gone(api, root):
     assert "another cluster" in answer
 
 
-async def test_copy_in_an_archive_stays_usable(api):
-    async with api.admin.temp_file("s3://media/ours/") as file:
-        for url in (f"s3://archive/{file.key}", f"s3://media/archive/{file.key}"):
-            async with api.admin.use(url) as copy:
-                assert copy.lease is None
-                await copy.keep()
+@pytest.mark.parametrize("url", ["s3://archive/ours/copy", "s3://media/archive/ours/copy"])
+async def test_copy_in_an_archive_stays_usable(api, url):
+    async with api.admin.use(url) as copy:
+        assert copy.lease is None
+        await copy.keep()
 
 
 @pytest.mark.parametrize("prefixes", [[], ["theirs/"]], ids=["handler", "prefix"])
@@ -134,14 +132,23 @@ async def test_i14_keep_in_a_recorded_bucket_needs_its_handler(api):
     assert [await asked("FindOwner"), await asked("Keep")] == ["OK", "HANDLER_DISABLED"]
 
 
+async def test_i21_leased_object_whose_handler_is_away_is_not_called_permanent(api):
+    row = HandlerStores("media", (StoreRecord("media", "here", "s3:/media/media", ""),), 1)
+    api.gateway.apply(RecordStores(api.gateway.clock_ms, "", "", (row,)))
+    await api.admin.acquire("named", ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/named"))
+    api.bucket.prefixes = []
+    assert (await outcome(api.admin.use("s3://media/ours/named"))).startswith("NOT_PROTECTED")
+    assert await outcome(api.admin.use("s3://media/ours/other")) == "entered"
+
+
 @pytest.mark.parametrize("name", ["named", DRAWN])
-async def test_tenant_does_not_learn_whether_an_object_exists(api, name, caplog):
+async def test_tenant_does_not_learn_whether_an_object_exists(api, name):
     url, answers = f"s3://media/theirs/{name}", {}
     for api.bucket.objects in (set(), {f"theirs/{name}"}):
         for truck in ("tenant", "admin"):
             answers.setdefault(truck, set()).add(await outcome(getattr(api, truck).use(url)))
     assert [len(answers["tenant"]), len(answers["admin"])] == [1, 2]
-    assert caplog.text.count("protects nothing") == (answers["tenant"] == {"entered"}) == (name != DRAWN)
+    assert (answers["tenant"] == {"entered"}) == (name != DRAWN)
 
 
 @pytest.mark.parametrize("caught", [garbagetruck.PermissionDenied, garbagetruck.TargetInUse])
@@ -172,10 +179,10 @@ async def test_what_another_tenant_keeps_is_used_like_an_untracked_thing(api, na
         await thing.keep()
 
 
-async def test_object_outside_the_cleanups_is_left_with_a_warning(api, caplog):
+async def test_i21_keep_that_the_grant_forbids_raises(api):
     async with api.tenant.use("s3://media/theirs/named") as thing:
-        await thing.keep()
-    assert "no keep is recorded" in caplog.text
+        with pytest.raises(garbagetruck.PermissionDenied):
+            await thing.keep()
 
 
 @pytest.mark.parametrize("name", ["tenant", "named"])
@@ -233,11 +240,11 @@ async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
     api.bucket.objects = {f"ours/{number}" for number in range(20)}
     first, *others = sorted(api.bucket.objects)
     backup = backup_of(api)
-    for key in (first, *others):
-        async with api.admin.use(f"s3://media/{key}") as thing:
+    async with AsyncExitStack() as blocks:
+        for thing in [await blocks.enter_async_context(api.admin.use(f"s3://media/{key}")) for key in (first, *others)]:
             await thing.keep()
-        if key == first:
-            restore(api, backup)
+            if thing.key == first:
+                restore(api, backup)
     api.tenant.keeps.latest = api.admin.keeps.latest.copy()
     api.admin.keeps.latest.clear()
     await api.tenant.leasing.caller.connection.run(api.tenant.keeps.resume())
