@@ -1,14 +1,17 @@
-"""Ann runs a node without grants, and Bob is another ordinary user of the machine."""
+"""A real node, and Bob, who is another ordinary user of its machine."""
 
 import os
+import socket
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
 import pytest
 
 import garbagetruck
+from garbagetruck.base.addresses import split_address
 from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
@@ -16,6 +19,7 @@ from tests.integration.temporary.support import NODE
 from tests.programs import program
 from tests.support.users import ANN, BOB, as_user, needs_root
 from tests.support.waiting import until
+from tests.unit.api.callers import BY_ROLE
 
 pytestmark = [pytest.mark.long, needs_root]
 
@@ -60,3 +64,17 @@ def test_i21_i12_node_that_closes_to_another_user_keeps_that_users_file(node_pro
             modules = node_project / "node_modules"
             script = run(BOB, "env", f"NODE_PATH={modules}", program("node"), "-e", NODE_BLOCK, shown=[(modules,) * 2])
             assert "this node enforces no grants" in script.stderr
+
+
+def test_i21_grants_do_not_open_the_ports_between_nodes(tmp_path):
+    node = lay_out_one_node(tmp_path / "up")
+    (tmp_path / "grants.toml").write_text(BY_ROLE)
+    enforced = {"GARBAGETRUCK_ACCESS_MODE": "enforce", "GARBAGETRUCK_ACCESS_GRANTS": str(tmp_path / "grants.toml")}
+    (member,) = tomllib.loads(node.config.read_text())["cluster"]["members"]
+    with ready_node([*NODE, node.config, "--bootstrap"], tmp_path / "log", os.environ | enforced):
+        for port in "raft", "peer":
+            with socket.socket() as bobs:
+                os.fchown(bobs.fileno(), BOB, BOB)
+                bobs.connect(split_address(member[port]))
+                assert bobs.recv(1) == b""
+        until(lambda: (tmp_path / "log").read_text().count('"cause": "another user"') == 2)
