@@ -1,7 +1,7 @@
 """Finds conflicts between settings, and builds the settings objects for Raft, the API's TLS and the storage.
 
-Each single value has already been validated by `values`. All functions here are pure. A `Problem` names the key to
-change, what it conflicts with, and a value that would work. It never contains a password.
+Each single value has already been validated by `values`. A `Problem` names the key to change, what it conflicts with,
+and a value that would work. It never contains a password.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,9 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.records.levels import LEVEL_SERVED_MIN
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
+from garbagetruck.storage.postgres.address import Address as DatabaseAddress
 from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, NO_TLS_MODE, lacks_tls_mode
 from garbagetruck.storage.records import Retention
 
 PAUSE_AFTER_MS_MIN = 5_000
@@ -58,7 +60,7 @@ class SettingsError(Exception):
         self.handlers = handlers or {}
 
 
-def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
+def find_conflicts(settings: NodeSettings, environment: Mapping[str, str]) -> Iterator[Problem]:
     """Yield the conflicts between settings. Some conflicts hide others until they are fixed."""
     ids = [member.id for member in settings.cluster.members]
     if settings.node.id not in ids:
@@ -66,6 +68,7 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
             "node.id", f"{settings.node.id} is not among cluster.members", f"use one of {', '.join(ids)}, or add it"
         )
         return
+    yield from _check_open_listeners(settings)
     yield from _check_insecure_remote_addresses(settings)
     yield from _check_raft_tls(settings)
     yield from _check_access_and_tls_files(settings)
@@ -73,6 +76,8 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_clock_settings(settings)
     yield from _check_duplicate_listeners(settings)
     yield from check_storage(settings.storage)
+    if settings.access.mode != "enforce" and _lacks_tls_mode(settings.storage, environment):
+        yield Problem("storage.dsn", f"it {NO_TLS_MODE}", CHOOSE_TLS_MODE)
     if settings.queue.batch_operations_max > settings.queue.operations_max:
         yield Problem(
             "queue.batch_operations_max",
@@ -82,18 +87,24 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_at_most("api.timeout", settings.api.timeout_ms, settings.api.timeout_ms_max, "api.timeout_max")
 
 
-def find_settings_warnings(settings: NodeSettings) -> Iterator[str]:
+def find_settings_warnings(settings: NodeSettings, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each setting that works but is probably a mistake."""
     count = len(settings.cluster.members)
     if count % 2 == 0:
         yield f"{count} members survive no more failures than {count - 1} would, and are slower; use an odd number"
-    outside = ", ".join(str(each) for each in settings.client_listeners.values() if not each.is_loopback)
-    if outside and settings.access.mode != "enforce":
-        yield (
-            f"the API listens on {outside}, which can be reached from outside, and access.mode is"
-            f" {settings.access.mode}: any caller can make the cluster delete any target;"
-            " see `garbagetruck docs security`"
-        )
+    if _lacks_tls_mode(settings.storage, environment):
+        yield f"storage.dsn {NO_TLS_MODE}, so no backup is kept unless the server offers TLS; {CHOOSE_TLS_MODE}"
+
+
+def _lacks_tls_mode(storage: StorageSection, environment: Mapping[str, str]) -> bool:
+    """Return True if the storage's database is on another machine, and the operator has chosen no `sslmode`.
+
+    A node that enforces grants starts all the same. It uses TLS with every other machine, and so with this one.
+    """
+    if storage.dsn is None:
+        return False
+    address = DatabaseAddress(storage.dsn.value)
+    return lacks_tls_mode(address, address.hosts, environment)
 
 
 def allows_remote_members(settings: NodeSettings) -> bool:
@@ -104,6 +115,22 @@ def allows_remote_members(settings: NodeSettings) -> bool:
     """
     raft = settings.raft
     return raft.tls_certificate is not None or (raft.insecure_plaintext and settings.access.mode != "enforce")
+
+
+def _check_open_listeners(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem for each port on which the node would obey other machines without asking who they are."""
+    access = settings.access
+    if access.mode == "enforce" or access.insecure:
+        return
+    for key, address in {**settings.client_listeners, "node.http": settings.http_listen}.items():
+        if not address.is_loopback:
+            yield Problem(
+                key,
+                f"{address} can be reached from outside, and access.mode is {access.mode}, so anybody could read the"
+                " state and delete files",
+                'use a loopback address, as in 127.0.0.1; or set access.mode = "enforce" (see `garbagetruck docs'
+                " security`); or set access.insecure = true where nobody else can reach it",
+            )
 
 
 def _check_access_and_tls_files(settings: NodeSettings) -> Iterator[Problem]:
@@ -280,6 +307,9 @@ def _check_duplicate_listeners(settings: NodeSettings) -> Iterator[Problem]:
 
 def check_storage(storage: StorageSection) -> Iterator[Problem]:
     """Yield the conflicts within the `storage` section. Some conflicts hide others until they are fixed."""
+    if problem := _find_location_problem(storage):
+        yield problem
+        return
     least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
     if storage.cleanups_pause_after_ms and not storage.is_used:
         yield Problem(
@@ -288,11 +318,6 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
     elif 0 < storage.cleanups_pause_after_ms < least_ms:
         reason = "it would pause the cleanups of an idle cluster, which writes rarely"
         yield Problem("storage.cleanups_pause_after", reason, f"use at least {format_duration(least_ms)}, or 0s")
-    if storage.kind == "postgres" and storage.dsn is None:
-        yield Problem(
-            "storage.dsn", "it is missing, and storage.kind is postgres", "give the URL of the PostgreSQL database"
-        )
-        return
     if storage.snapshots_min > storage.snapshots_max:
         yield Problem(
             "storage.snapshots_min",
@@ -310,6 +335,26 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
             postgres_settings(storage)
         except ValueError as error:
             yield Problem("storage", str(error), "correct that setting")
+
+
+def _find_location_problem(storage: StorageSection) -> Problem | None:
+    """Return the problem for which the backup would not go where the settings say."""
+    kind = storage.kind
+    if kind == "postgres" and storage.dsn is None:
+        remedy = "give the URL of the PostgreSQL database"
+        return Problem("storage.dsn", "it is missing, and storage.kind is postgres", remedy)
+    if kind != "postgres" and storage.dsn is not None:
+        remedy = 'set storage.kind = "postgres", or remove storage.dsn'
+        return Problem("storage.dsn", f"the database would get no backup, because storage.kind is {kind}", remedy)
+    if kind == "directory" and storage.folder is None:
+        remedy = "name the folder for the backup, or remove storage.kind"
+        return Problem("storage.folder", "it is missing, and storage.kind is directory", remedy)
+    if kind == "memory" and storage.folder is not None:
+        remedy = "remove storage.kind, or storage.folder"
+        return Problem("storage.folder", "it would get no backup, because storage.kind is memory", remedy)
+    if storage.dsn is not None and (problem := DatabaseAddress(storage.dsn.value).problem):
+        return Problem("storage.dsn", problem)
+    return None
 
 
 def postgres_settings(storage: StorageSection, *, application_name: str = "garbagetruck") -> PostgresSettings:

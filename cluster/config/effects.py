@@ -1,7 +1,7 @@
 """Declares what each setting, and each limit and option of a handler, needs in order to have an effect.
 
-A configuration that once started must go on starting, so an unmet need is a warning and never an error. A test requires
-a line here for every setting and option. `ineffective.py` applies the declarations.
+An unmet need is a warning. If a setting's lack of effect would cost data or let somebody in, `checks.py` or the handler
+refuses it instead. A test requires a line here for every setting and option. `ineffective.py` applies the declarations.
 """
 
 import importlib
@@ -18,7 +18,6 @@ from garbagetruck.cluster.handlers.sql.options import is_fenced_statement
 
 # -- A node's settings -------------------------------------------------------------------------------------------------
 
-_NO_BACKUP = "so no backup is kept"
 _PART = "only a part of its effect"
 
 
@@ -30,36 +29,21 @@ def _lets_a_handler_default_its_timeout(node: NodeSettings) -> bool:
     return not node.handlers or any(each.attempt_timeout_ms is None for each in node.handlers.values())
 
 
-_KIND_POSTGRES = Need[NodeSettings](
-    is_met=lambda node: node.storage.kind == "postgres" or node.storage.is_used,
-    because=f"storage.kind is not postgres, {_NO_BACKUP}",
-    remedy='set storage.kind = "postgres", with a storage.dsn',
+_STORAGE = Need[NodeSettings](
+    is_met=lambda node: node.storage.is_used,
+    because="no storage is configured, so no backup is kept",
+    remedy="set storage.dsn or storage.folder",
 )
 _NOT_IN_A_FOLDER = Need[NodeSettings](
     is_met=lambda node: node.storage.kind == "postgres",
     because="storage.kind is not postgres, so the backup goes to storage.folder",
-    remedy='set storage.kind = "postgres", or remove the settings of the database',
+    remedy="remove the settings of the database",
 )
-_POSTGRES = (_KIND_POSTGRES, _NOT_IN_A_FOLDER)
-_NOT_IN_MEMORY = Need[NodeSettings](
-    is_met=lambda node: node.storage.kind != "memory",
-    because=f"storage.kind is memory, {_NO_BACKUP}",
-    remedy='set storage.kind = "directory"',
-)
+_POSTGRES = (_STORAGE, _NOT_IN_A_FOLDER)
 _NOT_IN_POSTGRES = Need[NodeSettings](
     is_met=lambda node: node.storage.kind != "postgres",
     because="storage.kind is postgres, so the backup goes to storage.dsn",
     remedy="remove it",
-)
-_FOLDER = Need[NodeSettings](
-    is_met=lambda node: node.storage.kind != "directory" or node.storage.is_used or node.storage.dsn,
-    because=f"storage.folder is not set, {_NO_BACKUP}",
-    remedy="set storage.folder, or remove storage.kind",
-)
-_STORAGE = Need[NodeSettings](
-    is_met=lambda node: node.storage.is_used,
-    because=f"no storage is configured, {_NO_BACKUP}",
-    remedy='set storage.kind = "postgres" and storage.dsn, or storage.folder',
 )
 _BACKLOG_FITS = Need[NodeSettings](
     is_met=lambda node: _fits_memory(node, node.storage.archive_backlog_bytes_max, BACKLOG_SHARE),
@@ -75,7 +59,7 @@ _LOG_FITS = Need[NodeSettings](
 )
 _ACCESS_CONTROL = Need[NodeSettings](
     is_met=lambda node: node.access.mode != "off",
-    because="access.mode is off, so every caller may do everything",
+    because="access.mode is off, so every caller that is served may do everything",
     remedy='set access.mode = "enforce", or "observe" to try the grants first',
 )
 _NOT_ENFORCED = Need[NodeSettings](
@@ -180,8 +164,8 @@ SETTINGS: Mapping[str, Sequence[Need[NodeSettings]]] = {
     "console.hosts": ALWAYS,  # every node has an HTTP port
     "console.tls": ALWAYS,
     "memory.limit": ALWAYS,
-    "storage.kind": [_FOLDER],
-    "storage.folder": [_NOT_IN_MEMORY, _NOT_IN_POSTGRES],
+    "storage.kind": ALWAYS,
+    "storage.folder": [_NOT_IN_POSTGRES],
     "storage.dsn": _POSTGRES,
     "storage.password_file": _POSTGRES,
     "storage.schema": _POSTGRES,

@@ -28,6 +28,7 @@ from garbagetruck.base.object_stores import OBJECT_STORES
 from garbagetruck.base.reading import FileError, read_secret, read_toml
 from garbagetruck.base.variables import VariableError, describe_surroundings, read_variable
 from garbagetruck.cluster.config.checks import Problem, SettingsError, find_conflicts, find_settings_warnings
+from garbagetruck.cluster.config.scratch_root import SCRATCH_HANDLER, is_scratch_root
 from garbagetruck.cluster.config.settings import NodeSettings, setting_key
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
 from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, prefix_error_location
@@ -40,8 +41,10 @@ from garbagetruck.cluster.handlers.settings import (
 from garbagetruck.cluster.secret import Secret
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
-CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
+CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_", "GARBAGETRUCK_INSECURE_PLAINTEXT")
 """The prefixes of the client's environment variables, which must not be reported as misspelled node settings."""
+PROTECTING_KEYS = ("cluster.initial_grace_min", "storage.dsn", "storage.folder", "storage.cleanups_pause_after")
+"""The settings whose absence costs data, but stops no node. A misspelling of their variables is an error."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
 SET_THE_VARIABLE = "set it, or name another"
 SET_THE_VARIABLE_IN_POD = "add it to the container's `env`, with `valueFrom.secretKeyRef`, or name another"
@@ -49,6 +52,8 @@ SET_THE_VARIABLE_IN_POD = "add it to the container's `env`, with `valueFrom.secr
 
 The check of whether a node could restart recognizes that error by this text, so no other error may use it.
 """
+_ONLY_FOR_A_BACKUP = ("password_file", "archive_", "snapshot")
+"""The beginnings of the storage's settings which show that the operator expects a backup."""
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
@@ -140,7 +145,7 @@ def load_settings(
     for key, text in (flags or {}).items():
         raw[key] = (text, Origin("flag", known[key].flag if key in known else key))
 
-    problems = _check_unknown_keys(raw, known)
+    problems = [*_check_unknown_keys(raw, known), *_check_misspelled_variables(environment, raw, known)]
     sections: defaultdict[str, dict[str, object]] = defaultdict(dict)
     for key, leaf in known.items():
         if key not in raw:
@@ -156,13 +161,17 @@ def load_settings(
     further = sections["cleanup"].get("handlers_file")
     assert further is None or isinstance(further, Path), "cleanup.handlers_file must have been parsed as a path"
     tables = _collect_handler_tables(*raw.get("handlers", ({}, DEFAULT)), further, handler_problems)
+    tables = _leave_scratch_without_trash(tables, sections["access"].get("grants"))
     handlers = _parse_handlers(tables, environment, handler_problems)
+    if not problems:
+        _choose_storage_kind(sections["storage"], problems)
+        problems += _check_grants_have_mode(sections["access"])
     if problems:
         raise SettingsError((*problems, *handler_problems), handlers)
 
     classes = get_type_hints(NodeSettings)
     settings = NodeSettings(handlers=handlers, **{name: classes[name](**values) for name, values in sections.items()})
-    problems = [*find_conflicts(settings), *handler_problems]  # bad handlers do not affect these checks
+    problems = [*find_conflicts(settings, environment), *handler_problems]  # bad handlers do not affect these checks
     if problems:
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
@@ -171,7 +180,7 @@ def load_settings(
     warnings = (
         *_find_variable_warnings(environment, known, store_kinds),
         *_find_secret_warnings([table for table, _ in tables.values()], environment),
-        *find_settings_warnings(settings),
+        *find_settings_warnings(settings, environment),
     )
     files = tuple(each for each in (file, further) if each is not None)
     has_pipe = any(path_exists(each) and not path_is_file(each) for each in files)
@@ -294,6 +303,40 @@ def _check_unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping
     return problems
 
 
+def _check_misspelled_variables(
+    environment: Mapping[str, str], given: Collection[str], known: Mapping[str, Leaf]
+) -> Iterator[Problem]:
+    """Yield a problem for each of `PROTECTING_KEYS` that is not given, while a variable has almost its name."""
+    variables = {leaf.variable for leaf in known.values()}
+    unknown = [each for each in environment if each.startswith(VARIABLE_PREFIX) and each not in variables]
+    names = [each.removeprefix(VARIABLE_PREFIX) for each in unknown]  # the prefix would make all names look alike
+    for leaf in (known[key] for key in PROTECTING_KEYS if key not in given):
+        for name in difflib.get_close_matches(leaf.variable.removeprefix(VARIABLE_PREFIX), names, cutoff=0.85):
+            problem = f"it is not set, and the variable {VARIABLE_PREFIX}{name} is not a setting"
+            yield Problem(leaf.key, problem, f"did you mean {leaf.variable}?")
+
+
+def _choose_storage_kind(given: dict[str, object], problems: list[Problem]) -> None:
+    """Add `kind` to the given settings of the storage, if it is missing. Append a problem if they leave it open."""
+    if "kind" in given:
+        return
+    if "dsn" in given and "folder" in given:
+        problems.append(Problem("storage", "it has both a dsn and a folder", "remove one of them"))
+    elif "dsn" in given:
+        given["kind"] = "postgres"
+    elif "folder" in given:
+        given["kind"] = "directory"
+    elif keys := ", ".join(setting_key("storage", name) for name in given if name.startswith(_ONLY_FOR_A_BACKUP)):
+        remedy = 'set storage.dsn or storage.folder; to run without a backup, set storage.kind = "memory"'
+        problems.append(Problem(keys, "no backup would be kept, because no storage is configured", remedy))
+
+
+def _check_grants_have_mode(given: Mapping[str, object]) -> Iterator[Problem]:
+    if "grants" in given and "mode" not in given:
+        remedy = 'set access.mode = "enforce", or "observe" to try the grants first'
+        yield Problem("access.grants", "it would restrict nobody, because access.mode is not set", remedy)
+
+
 def _unknown_key_problem(key: str, origin: Origin, known: Mapping[str, Leaf]) -> Problem:
     """Return the problem for a key that is not a setting, with the most similar known key as a suggestion."""
     last = key.rpartition(".")[2]
@@ -345,6 +388,16 @@ def _collect_handler_tables(
             problems += error.problems
     joined = merge_handler_tables(tables, further)
     return {name: (table, Origin("file", str(file)) if name in further else origin) for name, table in joined.items()}
+
+
+def _leave_scratch_without_trash(
+    tables: dict[str, tuple[object, Origin]], grants: object
+) -> dict[str, tuple[object, Origin]]:
+    """Return the handlers' tables, with no trash as the default for the root of `init --scratch`."""
+    table, origin = tables.get(SCRATCH_HANDLER, (None, DEFAULT))
+    if isinstance(table, Mapping) and isinstance(grants, Path) and is_scratch_root(table, grants):
+        return tables | {SCRATCH_HANDLER: ({"trash": "0s", **table}, origin)}
+    return tables
 
 
 def _parse_handlers(

@@ -52,7 +52,7 @@ _RAFT = RaftSettings()
 _EXECUTOR = ExecutorSettings()
 _BREAKER = BreakerSettings()
 _POSTGRES = PostgresSettings(dsn="postgresql://")
-_GRACE_MS = CleanupSettings().grace_ms_min
+_GRACE_MS_MIN = CleanupSettings().grace_ms_min
 
 LOG_SHARE = 1 / 64
 """The cap on `raft.snapshot_log_bytes`, as a fraction of the memory limit."""
@@ -115,9 +115,9 @@ class ClusterSection:
     last restore reported (docs/operations/disaster-recovery.md). Afterwards, the node uses the number in its data
     folder, and refuses a folder whose number is lower than this one.
     """
-    initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
+    initial_grace_ms_min: Annotated[int, duration(_GRACE_MS_MIN, GRACE_MS_MAX)] = 900_000
     """The `--grace-min` of the namespace `default` in a new cluster. It applies only when the cluster is created. After
-    that, change the grace with `garbagetruck namespace set`. Other namespaces do not inherit it.
+    that, change the grace with `garbagetruck namespace set`. A new namespace begins with the grace of `default`.
     """
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
@@ -138,9 +138,13 @@ class NodeSection:
     share it.
     """
     api: Annotated[Address | None, ADDRESS] = None
-    """Where the gRPC API listens. Default: the `api` address of this member."""
+    """Where the gRPC API listens. It must be a loopback address, unless grants are enforced or `access.insecure` is
+    set. Default: the `api` address of this member.
+    """
     http: Annotated[Address | None, ADDRESS] = None
-    """Where the console, metrics and health listen. Default: the `http` address of this member."""
+    """Where the console, metrics and health listen. It must be a loopback address, unless grants are enforced or
+    `access.insecure` is set. Default: the `http` address of this member.
+    """
     raft: Annotated[Address | None, ADDRESS] = None
     """Where Raft listens. It must be a loopback address, unless the nodes use TLS or `raft.insecure_plaintext`.
     Default: the `raft` address of this member.
@@ -219,8 +223,8 @@ class RaftSection:
     tls_client_key: Annotated[Path | None, FILE] = None
     """PEM file of the private key for `tls_client_certificate`."""
     insecure_plaintext: Annotated[bool, SWITCH] = _RAFT.insecure_plaintext
-    """Allow unencrypted traffic between nodes at addresses that are not on this machine. Anyone who can reach such a
-    port can read and write everything."""
+    """Allow unencrypted traffic between nodes at addresses that are not on this machine, and with other users of
+    this machine. Anyone who can reach such a port can read and write everything."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -362,7 +366,7 @@ class ConsoleSection:
     """The names under which browsers may open the console, besides `localhost`, IP addresses and the host of this
     member's `http` address."""
     tls: Annotated[bool, SWITCH] = False
-    """Serve the console over TLS with `api_tls.certificate`. Metrics and health still answer in plain HTTP, too."""
+    """Serve the console over TLS with `api_tls.certificate`. Health still answers in plain HTTP, too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -382,14 +386,14 @@ class MemorySection:
 class StorageSection:
     """Where snapshots and the log are copied, to survive the loss of every node's disk (docs/operations/storage.md)."""
 
-    kind: Annotated[str, choice("directory", "memory", "postgres")] = "directory"
-    """`postgres` stores the copies in the database `storage.dsn`. `directory` stores them in `storage.folder`. With
-    `memory`, or with `directory` and no folder, there are no copies outside the nodes.
+    kind: Annotated[str, choice("directory", "memory", "postgres")] = "memory"
+    """`postgres` stores the copies in the database `storage.dsn`, and `directory` in `storage.folder`. Each is the
+    default once its setting is given. With `memory`, there are no copies outside the nodes.
     """
     folder: Annotated[Path | None, FOLDER] = None
     """For `directory`: a folder that all nodes share, so they must run on one machine. A separate disk is best."""
     dsn: Annotated[Secret | None, POSTGRES_ADDRESS] = None
-    """For `postgres`: the server's libpq URI. Use `sslmode=verify-full` beyond loopback."""
+    """For `postgres`: the server's libpq URI. Beyond loopback it needs an `sslmode`, best `verify-full`."""
     password_file: Annotated[Path | None, FILE] = None
     """A file that contains only the password for `storage.dsn`. It is read again for every new connection."""
     schema: Annotated[str, NAME] = _POSTGRES.schema
@@ -444,7 +448,7 @@ class StorageSection:
     @property
     def is_used(self) -> bool:
         """True if a storage is configured, so that snapshots and the log are copied outside the nodes."""
-        return self.kind == "postgres" or (self.kind == "directory" and self.folder is not None)
+        return self.kind != "memory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

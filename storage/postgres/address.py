@@ -102,7 +102,7 @@ class Host:
 class Address:
     """A parsed PostgreSQL URI. The constructor raises ValueError if the text is not such a URI.
 
-    If the URI parses but is unusable, `problem` is set instead. That makes connections fail, but lets the node start.
+    If the URI parses but is unusable, `problem` is set instead. That makes connections fail.
     """
 
     def __init__(self, dsn: str) -> None:

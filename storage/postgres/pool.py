@@ -9,6 +9,7 @@ Invariants:
   statements are unnamed. So a pooler may drop startup parameters, and may give each transaction another connection.
 - If a primary is required, each transaction checks that it runs on one, because a pooler may switch servers at any
   time.
+- A connection to another machine uses TLS, unless an `sslmode` allows plain text.
 - Every wait for the server has a timeout.
 - A commit that returns is durable, however the server's `synchronous_commit` is configured. If that setting is
   `remote_apply`, which guarantees more, it is left unchanged.
@@ -35,6 +36,7 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.base.reading import check_pem_file
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 from garbagetruck.storage.postgres.advice import advise_on_certificate, advise_on_silence
+from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, NO_TLS_MODE, lacks_tls_mode
 
 CLOSE_TIMEOUT_S = 2.0
 STATEMENT_CACHE_SIZE = 100
@@ -50,6 +52,8 @@ that lost power during a COPY would keep its locks for the kernel's default of t
 DATABASE_ID = """SELECT pg_catalog.concat(system_identifier, '/', oid)
     FROM pg_catalog.pg_control_system(), pg_catalog.pg_database WHERE datname = pg_catalog.current_database()"""
 """A query for an id that identifies the database. Standbys and other physical copies return the same id."""
+
+type _TlsOption = ssl.SSLContext | bool | str | None
 
 _PRIMARIES = ("read-write", "primary")
 _FAILURES = (OSError, EOFError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
@@ -287,7 +291,7 @@ class Pool:
                 raise
         return await self._log_in_with_tls_option(host, fallback[0], cache_size)
 
-    async def _log_in_with_tls_option(self, host: Host, tls: ssl.SSLContext | bool | None, cache_size: int) -> Any:
+    async def _log_in_with_tls_option(self, host: Host, tls: _TlsOption, cache_size: int) -> Any:
         address = self._address
         settings = self._settings
         required_role = "read-write" if settings.writable else address.target_session_attrs
@@ -366,6 +370,8 @@ def _add_advice(error: Exception, address: Address, host: Host) -> Exception:
         return misconfigured
     if isinstance(error, FileNotFoundError | ConnectionRefusedError) and (advice := advise_on_silence(address, host)):
         return ConnectionError(f"{error}; {advice}")
+    if isinstance(error, ConnectionError) and lacks_tls_mode(address, [host], os.environ):
+        return ConnectionError(f"{error}; TLS is required, because the address {NO_TLS_MODE}; {CHOOSE_TLS_MODE}")
     return error
 
 
@@ -405,16 +411,17 @@ def _terminate(connection: Any) -> None:
 # TLS is set up here because the driver does not support sslrootcert=system, and fails if the home folder is unreadable.
 
 
-def _list_tls_options(address: Address, host: Host) -> list[ssl.SSLContext | bool | None]:
+def _list_tls_options(address: Address, host: Host) -> list[_TlsOption]:
     """Return the values to try for the driver's `ssl` argument, in order.
 
-    A context means TLS, False means no TLS, and None lets the driver read the TLS settings from a service file.
+    A context means TLS, False means no TLS, and None or a mode lets the driver read the service file.
     """
+    needs_tls = lacks_tls_mode(address, [host], os.environ)
     if "service" in address.for_driver:
-        return [None]
+        return ["require" if needs_tls else None]
     params = {name: os.environ[each] for name, each in TLS_VARIABLES.items() if os.environ.get(each)}
     params |= address.for_driver
-    mode = params.get("sslmode", "prefer").replace("_", "-")
+    mode = params.get("sslmode", "require" if needs_tls else "prefer").replace("_", "-")
     if mode == "disable" or (host.name or "").startswith("/"):
         return [False]
     params = _find_default_tls_files() | params

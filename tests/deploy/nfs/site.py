@@ -70,7 +70,7 @@ segment_bytes = 1048576
 free_bytes_alarm = 0
 
 [access]
-mode = "off"
+insecure = true
 
 [handlers.file]
 roots = ["{ROOT}"]
@@ -82,9 +82,11 @@ trash = "7d"
 kind = "file"
 roots = ["{SCRATCH}"]
 directories = true
+trash = "0s"
 
 [cluster]
 id = "nfs"
+initial_grace_min = "2s"
 """
 MEMBER = """
 [[cluster.members]]

@@ -16,7 +16,7 @@ cluster.members = [{ id = "n1", api = "localhost:1", http = "localhost:2", raft 
 node = { id = "n1", data_dir = "n1" }
 """
 RAFT = "--raft-tls-certificate n1.pem --raft-tls-key n1.key --raft-tls-authority ca.pem"
-API = "--api-tls-certificates-listen 0.0.0.0:5 --api-tls-certificate api-h.pem --api-tls-key api-h.key"
+API = "--api-tls-certificates-listen localhost:5 --api-tls-certificate api-h.pem --api-tls-key api-h.key"
 CLIENTS = f"{API} --api-tls-client-authority api-ca.pem"
 ENFORCE = "--access-mode enforce --access-grants grants.toml"
 NOW = dt.datetime.now(dt.UTC)
@@ -48,16 +48,16 @@ def test_generated_and_renewed_certificates_pass(tmp_path):
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (CLIENTS, "Warning: the API listens on 0.0.0.0:5"),
+        (CLIENTS.replace("localhost:5", "0.0.0.0:5"), "Error: api_tls.certificates_listen: 0.0.0.0:5 can be reached"),
         (API, "Error: api_tls.client_authority: it is missing"),
         (f"{RAFT} {API} --api-tls-client-authority ca.pem", "a client could pass for a node"),
         (CLIENTS.replace("api-h.key", "n1.key"), "is not the key of"),
         (CLIENTS.replace("api-h", "client-me"), "no client could connect"),
-        (CLIENTS.replace("0.0.0.0:5", "localhost:1"), "is already used by node.api"),
+        (CLIENTS.replace("localhost:5", "localhost:1"), "is already used by node.api"),
         ("--console-tls true", "Error: api_tls.certificate: it is missing"),
         ("--access-mode observe", "Error: access.grants: it is missing"),
-        ("--access-grants none.toml", "none.toml cannot be read"),
-        ("--access-grants n1.toml", "Error: access.grants: "),
+        ("--access-mode enforce --access-grants none.toml", "none.toml cannot be read"),
+        ("--access-mode enforce --access-grants n1.toml", "Error: access.grants: "),
         (f"{ENFORCE} --node-peer 0.0.0.0:4 --raft-insecure-plaintext true", "while access.mode is enforce"),
         (RAFT.replace("n1", "api-h").replace("ca.pem", "api-ca.pem"), "serverAuth and clientAuth"),
     ],

@@ -17,7 +17,7 @@ def test_a_minimal_file_gets_every_default(tmp_path: Path) -> None:
     settings = load(tmp_path, MINIMAL).settings
     assert settings.node.id == "n1"
     assert settings.raft.heartbeat_ms == 100
-    assert settings.storage.kind == "directory"
+    assert not settings.storage.is_used
     assert settings.api_listen == settings.member.api
     assert str(settings.raft_listen) == "127.0.0.1:7301"
     assert str(settings.peer_listen) == "127.0.0.1:7501"
@@ -135,11 +135,6 @@ def test_remote_member_is_refused_without_tls(tmp_path: Path) -> None:
     for part, port in (("raft", 7301), ("peer", 7501)):
         found = problems(tmp_path, MINIMAL.replace(f'{part} = "127.0.0.1:{port}"', f'{part} = "10.0.0.1:{port}"'))
         assert "not encrypted" in found[f"cluster.members[0].{part}"]
-
-
-def test_non_loopback_api_gets_warning(tmp_path: Path) -> None:
-    (warning,) = load(tmp_path, MINIMAL.replace("127.0.0.1:7101", "10.0.0.1:7101")).warnings
-    assert "10.0.0.1:7101" in warning
 
 
 @pytest.mark.parametrize(("text", "host"), [("n1:80", "n1"), ("n1:+80", "n1"), ("n1:080", "n1"), ("[::1]:80", "::1")])

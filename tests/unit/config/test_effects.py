@@ -116,18 +116,14 @@ def test_every_built_in_kind_is_among_those(tmp_path):
 # -- Each cause --------------------------------------------------------------------------------------------------------
 
 WITHOUT_EFFECT = [
-    (f'[storage]\ndsn = "{DSN}"', "storage.dsn", "no backup is kept"),
-    (f'[storage]\nkind = "directory"\ndsn = "{DSN}"', "storage.dsn", "no backup is kept"),
-    (f'[storage]\nkind = "memory"\ndsn = "{DSN}"\nmigrate = false', "storage.dsn, storage.migrate", "no backup"),
-    (f'[storage]\nfolder = "a"\ndsn = "{DSN}"', "storage.dsn", "goes to storage.folder"),
+    ('[storage]\nkind = "memory"\nmigrate = false\nsnapshots_min = 2', "storage.migrate, storage.snap", "no backup"),
     ('[storage]\nfolder = "a"\nschema = "garbagetruck"', "storage.schema", "goes to storage.folder"),
     (POSTGRES + 'folder = "a"', "storage.folder", "goes to storage.dsn"),
-    ('[storage]\nkind = "memory"\nfolder = "a"', "storage.folder", "no backup is kept"),
-    ('[storage]\nkind = "directory"', "storage.kind", "no backup is kept"),
     ('[storage]\nhistory_retention = "1d"', "storage.history_retention", "no storage"),
     (POSTGRES + 'archive_backlog_bytes_max = 999999999\n[memory]\nlimit = "1GiB"', "storage.archive_backlog", "1/8"),
     ('[raft]\nsnapshot_log_bytes = 99999999\n[memory]\nlimit = "1GiB"', "raft.snapshot_log_bytes", "1/64"),
-    ('[access]\ngrants = "grants.toml"', "access.grants", "access.mode is off"),
+    ('[access]\nmode = "off"\ngrants = "grants.toml"', "access.grants", "access.mode is off"),
+    (ENFORCE + "insecure = true", "access.insecure", "enforce"),
     (ENFORCE + "[raft]\ninsecure_plaintext = true", "raft.insecure_plaintext", "enforce"),
     ('raft_routes = ["n9=127.0.0.1:9"]', "node.raft_routes", "n9"),
     ('peer_routes = ["n1=127.0.0.1:9"]', "node.peer_routes", "n1"),
@@ -188,13 +184,13 @@ def test_settings_that_work_or_ask_for_nothing_get_no_warning(tmp_path, text):
 
 
 def test_a_variable_or_flag_is_named(tmp_path):
-    (warning,) = list_warnings(tmp_path, "", {"GARBAGETRUCK_STORAGE_DSN": DSN}, {"storage.schema": "mine"})
-    keys = "storage.dsn (environment GARBAGETRUCK_STORAGE_DSN), storage.schema (flag --storage-schema)"
+    (warning,) = list_warnings(tmp_path, "", {"GARBAGETRUCK_STORAGE_SCHEMA": "mine"}, {"storage.migrate": "false"})
+    keys = "storage.schema (environment GARBAGETRUCK_STORAGE_SCHEMA), storage.migrate (flag --storage-migrate)"
     assert warning.startswith(f"{keys}: have no effect")
 
 
 def test_a_corrected_file_has_no_effect_before_the_restart(tmp_path):
-    running = load(tmp_path, MINIMAL + f'[storage]\ndsn = "{DSN}"').settings
+    running = load(tmp_path, MINIMAL).settings
     (warning,) = list_warnings(tmp_path, POSTGRES, running=running)
     assert "storage.dsn" in warning
     assert warning.endswith("restart the node")
@@ -210,11 +206,10 @@ def check(folder, text):
     return result.stderr
 
 
-def test_the_check_passes_a_dsn_without_its_kind_but_does_not_call_it_right(tmp_path):
-    said = check(tmp_path, f'[storage]\ndsn = "{DSN}"')
-    assert said.startswith("Warning: storage.dsn: has no effect")
+def test_the_check_passes_a_setting_without_effect_but_does_not_call_it_right(tmp_path):
+    said = check(tmp_path, '[storage]\nschema = "mine"')
+    assert said.startswith("Warning: storage.schema: has no effect")
     assert "nothing is wrong" not in said
-    assert "swordfish" not in said
 
 
 @pytest.mark.parametrize(
