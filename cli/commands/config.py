@@ -251,6 +251,7 @@ def _issue_certificates(
         issuing.write(folder, name, issuing.make_api(authority, hosts, now=now, days=days))
         yield (
             f"# in the configuration of the node at {hosts[0]}; clients trust {folder}/api-ca.pem",
+            '# outside loopback, a node listens only with access.mode = "enforce"',
             "[api_tls]",
             'listen = "0.0.0.0:7401"  # any free port; the manual and the deployments use 7601',
             f'certificate = "{folder / name}.pem"',

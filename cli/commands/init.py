@@ -14,7 +14,7 @@ from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, print_data, print_note
-from garbagetruck.cli.setup.choices import TRASHLESS_NAME, parse_hosts, parse_root
+from garbagetruck.cli.setup.choices import parse_hosts, parse_root
 from garbagetruck.cli.setup.folder import CLUSTER, Folder
 from garbagetruck.cli.setup.kubernetes import options
 from garbagetruck.cli.setup.kubernetes.commands import generate_next_step_commands
@@ -22,6 +22,7 @@ from garbagetruck.cli.setup.kubernetes.folder import RECORD_KEY, VALUES, Kuberne
 from garbagetruck.cli.setup.kubernetes.values import values_set_by_options
 from garbagetruck.cli.setup.operator_folder import OperatorFolder, SetupError, format_path_for_shell, read_record
 from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.scratch_root import SCRATCH_NAME
 from garbagetruck.cluster.config.values import InvalidValueError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
@@ -259,6 +260,6 @@ def _generate_next_step_commands(
         yield "# Load the operator's variables. Applications use /etc/garbagetruck/app.env on each machine."
         yield f". {file('operator.env')}"
     if adds_trashless:
-        yield f"garbagetruck namespace set {TRASHLESS_NAME} --grace-min 10s"
+        yield f"garbagetruck namespace set {SCRATCH_NAME} --grace-min 10s"
     if folder.is_new and not adds_storage:
         yield "# The cluster has no backup yet: see `garbagetruck docs production`."

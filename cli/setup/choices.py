@@ -14,11 +14,11 @@ import tomlkit
 
 from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_words
 from garbagetruck.cli.exits import UsageError
+from garbagetruck.storage.postgres.address import Address
+from garbagetruck.storage.postgres.tls_mode import require_tls_mode
 
 HOST_CHARACTERS_MAX = 253
 NODE_ID_CHARACTERS_MAX = 64
-TRASHLESS_NAME = "scratch"
-"""The name of the grant and the namespace for the *trashless root*, which is the root that `--scratch` adds."""
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)
 
 ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
@@ -45,7 +45,7 @@ tls = true
 [handlers.file]
 roots = {roots}
 directories = true
-default_root = {is_default}
+default_root = true
 trash = "7d"  # `garbagetruck trash restore` brings a thing back for so long
 free_space_min = "5%"  # on a fuller disk, the oldest entries of the trash are purged early
 
@@ -59,7 +59,8 @@ _TRASHLESS_HANDLER = """
 kind = "file"
 roots = {roots}
 directories = true
-default_root = true
+default_root = true  # for the grant `scratch`, which may not use the roots above
+trash = "0s"
 """
 _STORAGE = """
 [storage]
@@ -82,6 +83,11 @@ proofs = ["{app}"]
 namespaces = ["default"]
 holders = ["app", "app-*"]  # the holder names that your programs use
 cleanups = {cleanups}
+
+[monitor]  # for Prometheus
+role = "monitor"
+proofs = ["{monitor}"]
+namespaces = ["*"]
 """
 _WORKER_GRANT = """
 [worker]
@@ -138,7 +144,7 @@ def parse_root(given: str, flag: str) -> str:
     return "/" + posixpath.normpath(given).lstrip("/")
 
 
-def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_trashless_root: bool) -> str:
+def render_cluster_toml(cluster_id: str, roots: Sequence[str]) -> str:
     """Return the initial text of cluster.toml."""
     written = _format_toml(roots)
     # In a TOML list, each root is named after its base name. If two base names are equal, explicit names are needed.
@@ -146,11 +152,19 @@ def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_trashless_
         named = tomlkit.inline_table()
         named.update({f"{posixpath.basename(each)}-{number}": each for number, each in enumerate(roots, start=1)})
         written = named.as_string()
-    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_format_toml(not has_trashless_root))
+    return _CLUSTER.format(id=cluster_id, roots=written)
 
 
 def render_trashless_handler(root: str) -> str:
     return _TRASHLESS_HANDLER.format(roots=_format_toml([root]))
+
+
+def check_new_database(dsn: str) -> None:
+    """Raise `UsageError` if the value of --postgres is invalid, or lacks an `sslmode` that it needs."""
+    try:
+        require_tls_mode(Address(dsn), {})  # the nodes do not have this process's variables
+    except ValueError as error:
+        raise UsageError(str(error), "--postgres") from None
 
 
 def render_storage_table(dsn: str) -> str:
@@ -166,13 +180,12 @@ def render_initial_grants_file(roots: Sequence[str], **proofs: str) -> str:
     )
 
 
-def render_kubernetes_grants_file(root: str, admin_proof: str, app_proof: str) -> str:
+def render_kubernetes_grants_file(root: str, **proofs: str) -> str:
     return _GRANTS.format(
         after_a_change="\n# After a change, run `garbagetruck init` for this folder, and then the commands that it prints.",
         cleanups=_format_toml([f"{root}/"]),
         admin_lines=ADMIN_LINES,
-        admin=admin_proof,
-        app=app_proof,
+        **proofs,
     )
 
 

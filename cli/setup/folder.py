@@ -4,7 +4,7 @@
 
     FOLDER/
       cluster.toml, grants.toml, NAME.token, secrets/, tls/     the source files, which the operator may edit
-      HOST/, NAME.env, machines, send                           generated from the source files at each run
+      HOST/, NAME.env, machines, prometheus.yml, send           generated from the source files at each run
       HOST/founder     marks the machine that will bootstrap the cluster, until it has done so
       written.json     the list of machines, and the hash of each generated file
 
@@ -25,9 +25,10 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine
-from garbagetruck.cli.setup.choices import TRASHLESS_NAME, node_id_for_host
+from garbagetruck.cli.setup.choices import node_id_for_host
 from garbagetruck.cli.setup.operator_folder import AUTHORITIES, DATABASE_PASSWORD, GRANTS, OperatorFolder
 from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.config.scratch_root import SCRATCH_HANDLER, SCRATCH_NAME
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
 from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
 
@@ -36,7 +37,7 @@ CLUSTER = "cluster.toml"
 FOUNDER = "founder"
 
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
-_ENVIRONMENTS = {"app": "", "worker": "", TRASHLESS_NAME: TRASHLESS_NAME}
+_ENVIRONMENTS = {"app": "", "worker": "", SCRATCH_NAME: SCRATCH_NAME}
 """The grants for which each machine gets a NAME.env file, mapped to the namespace that the file selects."""
 _NODE_HEADER = "# Made by `garbagetruck init` from cluster.toml. To change all nodes, edit that file.\n\n"
 
@@ -79,10 +80,8 @@ class Folder(OperatorFolder):
         for root in roots:
             check_new_root(root, "--root", REPEAT_ROOT)
         cluster_id = self._create_cluster_identity(self.path.resolve().name)
-        self._append_to_source_file(
-            CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_trashless_root=bool(trashless_root))
-        )
-        proofs = {each: self._ensure_token(each) for each in ("admin", "app", "worker")}
+        self._append_to_source_file(CLUSTER, choices.render_cluster_toml(cluster_id, roots))
+        proofs = {each: self._ensure_token(each) for each in ("admin", "app", "monitor", "worker")}
         all_roots = [*roots, trashless_root] if trashless_root else roots
         self._append_to_source_file(GRANTS, choices.render_initial_grants_file(all_roots, **proofs))
 
@@ -97,20 +96,18 @@ class Folder(OperatorFolder):
 
     def add_trashless_root(self, root: str) -> bool:
         """Add a handler and a grant for a root without a trash. Return False if that root is already configured."""
-        handler = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {})).get("tmp")
+        handler = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {})).get(SCRATCH_HANDLER)
         if isinstance(handler, dict) and handler.get("roots") == [root]:
             return False
         check_new_root(root, "--scratch", "name one folder")
         if root in self._configured_roots():
             raise UsageError(f"{root} is a root already; name a separate folder", "--scratch")
-        grant = self._read_toml(GRANTS).get(TRASHLESS_NAME)  # an interrupted run may have added it
+        grant = self._read_toml(GRANTS).get(SCRATCH_NAME)  # an interrupted run may have added it
         if handler is not None or (grant is not None and f"{root}/" not in str(grant)):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
         if grant is None:
-            self._append_to_source_file(
-                GRANTS, choices.render_trashless_grant(root, self._ensure_token(TRASHLESS_NAME))
-            )
+            self._append_to_source_file(GRANTS, choices.render_trashless_grant(root, self._ensure_token(SCRATCH_NAME)))
         self._append_to_source_file(CLUSTER, choices.render_trashless_handler(root))
         return True
 
@@ -118,6 +115,7 @@ class Folder(OperatorFolder):
         """Configure PostgreSQL as the backup storage. Return False if this DSN is already configured."""
         storage = self._read_toml(CLUSTER).get("storage")
         if storage is None:
+            choices.check_new_database(dsn)
             self._append_to_source_file(CLUSTER, choices.render_storage_table(dsn))
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
             raise UsageError(
@@ -169,10 +167,13 @@ class Folder(OperatorFolder):
 
     @override
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
-        self._check_grants(("admin", *_ENVIRONMENTS))
+        self._check_grants(("admin", "monitor", *_ENVIRONMENTS))
         self.warnings += self._generate_admin_grant_warnings()
-        texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", TRASHLESS_NAME))
+        texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH_NAME))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
+        if self._has_file("monitor.token"):
+            cluster_id = self._build_node_settings(self.hosts[0])["cluster"]["id"]
+            texts["prometheus.yml"] = machine.render_prometheus_job(cluster_id, self.hosts)
         texts["send"] = machine.render_script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
         yield from ((name, text.encode()) for name, text in texts.items())
         for host in self.hosts:
@@ -214,7 +215,7 @@ class Folder(OperatorFolder):
         roots = self._configured_roots()
         systemd = self._templates / "systemd"
         node_id = node_id_for_host(host)
-        own_trashless = self._configured_roots("tmp") if self.hosts == [host] else []
+        own_trashless = self._configured_roots(SCRATCH_HANDLER) if self.hosts == [host] else []
         values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_trashless)}
         texts = self._render_env_files(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),

@@ -1,5 +1,6 @@
 """Renders a machine's node.toml, systemd units and scripts from the operator's settings. It writes no files."""
 
+import json
 import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,6 +21,19 @@ PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
 `api` is the API's TLS port, because running clients connect to that address when they learn of a new member.
 """
 PLAIN_PORT = 7101
+
+_PROMETHEUS_JOB = """\
+# Made by `garbagetruck init`. Copy monitor.token and tls/api-ca.pem to the paths below, where only Prometheus should
+# read the token. Name a copy of this file under `scrape_config_files` in Prometheus's own configuration.
+scrape_configs:
+  - job_name: garbagetruck/{cluster_id}
+    scrape_interval: 15s
+    scheme: https
+    authorization: {{ credentials_file: /etc/prometheus/garbagetruck/monitor.token }}
+    tls_config: {{ ca_file: /etc/prometheus/garbagetruck/api-ca.pem }}
+    static_configs:
+      - targets: {targets}
+"""
 
 
 def build_node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
@@ -98,6 +112,11 @@ def render_script(template: Path, **values: str) -> str:
 def _fill_template(template: Path, values: Mapping[str, str]) -> str:
     text = template.read_text(encoding="utf-8")
     return re.sub(rf"(?m)^({'|'.join(values)})=.*", lambda found: f"{found[1]}={values[found[1]]}", text)
+
+
+def render_prometheus_job(cluster_id: str, hosts: Sequence[str]) -> str:
+    targets = [_member_addresses(each)["http"] for each in hosts]
+    return _PROMETHEUS_JOB.format(cluster_id=cluster_id, targets=json.dumps(targets))
 
 
 def render_env_file(hosts: Sequence[str], authority: str, token: str, *, namespace: str, export: bool = False) -> str:

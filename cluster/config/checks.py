@@ -167,7 +167,7 @@ def _check_insecure_remote_addresses(settings: NodeSettings) -> Iterator[Problem
         " raft.tls_key and raft.tls_authority (`garbagetruck tls init` makes them); "
     )
     if settings.access.mode == "enforce":
-        remedy += "raft.insecure_plaintext is ignored while access.mode is enforce"
+        remedy += "raft.insecure_plaintext allows no other machine while access.mode is enforce"
     else:
         remedy += "or set raft.insecure_plaintext = true where nobody else can reach it"
     for key, given in (("node.raft", settings.node.raft), ("node.peer", settings.node.peer)):

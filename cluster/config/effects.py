@@ -12,7 +12,7 @@ from garbagetruck.cluster.config.settings import BACKLOG_SHARE, LOG_SHARE, NodeS
 from garbagetruck.cluster.config.tables import LIMITS
 from garbagetruck.cluster.handlers.effects import ALWAYS, Need, OptionNeeds, Table
 from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
-from garbagetruck.cluster.handlers.file.handler import read_trash_ms
+from garbagetruck.cluster.handlers.file.retention import read_trash_ms
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.handlers.sql.options import is_fenced_statement
 
@@ -63,11 +63,6 @@ _ACCESS_CONTROL = Need[NodeSettings](
     remedy='set access.mode = "enforce", or "observe" to try the grants first',
 )
 _NOT_ENFORCED = Need[NodeSettings](
-    is_met=lambda node: node.access.mode != "enforce",
-    because="access.mode is enforce, which needs TLS between machines",
-    remedy="remove it",
-)
-_GRANTS_NOT_ENFORCED = Need[NodeSettings](
     is_met=lambda node: node.access.mode != "enforce",
     because="access.mode is enforce, so the grants decide who is served",
     remedy="remove it",
@@ -130,7 +125,7 @@ SETTINGS: Mapping[str, Sequence[Need[NodeSettings]]] = {
     "raft.tls_authority": ALWAYS,
     "raft.tls_client_certificate": ALWAYS,
     "raft.tls_client_key": ALWAYS,
-    "raft.insecure_plaintext": [_NOT_ENFORCED],
+    "raft.insecure_plaintext": ALWAYS,
     "clock.step": ALWAYS,
     "clock.probe_interval": ALWAYS,
     "clock.tick": ALWAYS,
@@ -160,7 +155,7 @@ SETTINGS: Mapping[str, Sequence[Need[NodeSettings]]] = {
     "api_tls.client_authority": ALWAYS,
     "access.mode": ALWAYS,
     "access.grants": [_ACCESS_CONTROL],  # `access/ineffective.py` looks at the entries of the file
-    "access.insecure": [_GRANTS_NOT_ENFORCED],
+    "access.insecure": [_NOT_ENFORCED],
     "console.hosts": ALWAYS,  # every node has an HTTP port
     "console.tls": ALWAYS,
     "memory.limit": ALWAYS,
@@ -238,7 +233,7 @@ _TRASH = Need[Table](
     is_met=_can_purge_for_space,
     lack="no effect on what is deleted",
     because="the handler has no trash that it could purge",
-    remedy="set `trash`, or remove `free_space_min`",
+    remedy="remove `trash`, or `free_space_min`",
 )
 _OWN_EMBARGO = Need[Table](
     is_met=lambda table: "embargo" in table,

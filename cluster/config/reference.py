@@ -31,11 +31,12 @@ Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required
 once. It also tries to connect to the storage, to the stores in which handlers delete, and to the other nodes. It
 changes nothing there.
 
-A setting that has no effect because of another one gets a warning from `config check`, in the node's log, and in
+A node refuses to start if a setting asks in vain for a backup or for grants, as `storage.password_file` does without
+`storage.dsn`. Any other setting that has no effect gets a warning from `config check`, in the node's log, and in
 `status`. The node still starts, the cluster counts as healthy, and no exit code changes:
 
 ```text
-Warning: storage.dsn: has no effect, because storage.kind is not postgres, so no backup is kept; set storage.kind …
+Warning: storage.folder: has no effect, because storage.kind is postgres, so the backup goes to storage.dsn; remove it
 ```
 
 So does a handler's option, and a grant that names a handler or a namespace which does not exist. Only a running node

@@ -80,7 +80,7 @@ persistence:
 
 # Objects for the Prometheus Operator, whose CRDs must be installed.
 monitoring:
-  # Scrape every pod.
+  # Scrape every pod, over TLS. The Secret RELEASE-monitor has monitor.token and api-ca.pem for that.
   podMonitor: false
   # The alerts of docs/operations/monitoring.md. They cover all clusters that a Prometheus scrapes, so create them once.
   prometheusRule: false

@@ -22,7 +22,6 @@ spec:
         - --holder=app-$(POD_UID)
         - --cleanup=file:path=/srv/uploads/$(POD_UID).tmp
         - --ttl=30s
-        - --resume # goes on through an outage, and gets an extra hour if the pod is cut off
         - --grace=10m # if this container crashes, the program runs on, and the restart may take five minutes
         - --
         - sleep

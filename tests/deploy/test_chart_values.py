@@ -37,7 +37,7 @@ def test_only_install_bootstraps_cluster(found, upgrade, tmp_path):
     settings = load_settings(tmp_path / "node.toml", variables).settings
     assert not settings.api_tls.listen.is_loopback
     assert files["founders"] == ("truck-0 truck-1 truck-2" if founds else "")
-    assert (settings.cluster.initial_grace_ms_min == 900_000) == (("Role", "truck-founders") in made) == founds
+    assert ("initial_grace_min" in files["node.toml"]) == (("Role", "truck-founders") in made) == founds
 
 
 def test_only_startup_settings_restart_pods():
@@ -94,6 +94,9 @@ def test_monitoring_objects_are_made_only_on_request():
     (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
     assert {"name": endpoint["port"], "containerPort": 7201} in pod()["containers"][0]["ports"]
     assert endpoint["relabelings"][0]["replacement"] == "garbagetruck/default/truck"
+    assert (endpoint["scheme"], endpoint["tlsConfig"]["serverName"]) == ("https", "truck.default.svc")
+    assert endpoint["authorization"]["credentials"] == {"name": "truck-monitor", "key": "monitor.token"}
+    assert endpoint["tlsConfig"]["ca"]["secret"] == {"name": "truck-monitor", "key": "api-ca.pem"}
 
 
 def test_restore_restarts_no_pod_and_tells_the_nodes():

@@ -39,7 +39,7 @@ async def test_the_warnings_of_all_nodes_are_shown_and_follow_the_files(tmp_path
 
         written_by_up = n2.config.read_text()
         n2.config.write_text(written_by_up.replace("[storage]", f'[storage]\ndsn = "{DSN}"'))
-        handlers.write_text(FLOOR)
+        handlers.write_text(FLOOR + 'trash = "0s"')
         expected = ("n2: storage.dsn: has no effect", "n3: handlers.file.free_space_min: has no effect")
         await cluster.until_status("n1", lambda status: status.healthy and shows(*expected)(status))
         as_text = (await asyncio.to_thread(run_status, n1.api)).stderr

@@ -45,6 +45,9 @@ The key is absent if the folder was generated for plain machines rather than for
 """
 CERTIFIED_PODS_MIN = 5
 """The minimum number of pods that get a certificate, so that the cluster can grow later without the CA's key."""
+_CLIENTS = ("app", "monitor")
+"""The grants whose tokens are used in Kubernetes. Each gets the Secret RELEASE-NAME."""
+_GRANT_NAMES = ("admin", *_CLIENTS)
 _SECRET_KEY = re.compile(r"[A-Za-z0-9._-]+")
 
 
@@ -92,9 +95,8 @@ class KubernetesFolder(OperatorFolder):
         self._append_to_source_file(
             VALUES, values.render_initial_values_yaml(self.cluster_id, image, claim, user, root)
         )
-        self._append_to_source_file(
-            GRANTS, choices.render_kubernetes_grants_file(root, self._ensure_token("admin"), self._ensure_token("app"))
-        )
+        proofs = {each: self._ensure_token(each) for each in _GRANT_NAMES}
+        self._append_to_source_file(GRANTS, choices.render_kubernetes_grants_file(root, **proofs))
 
     def require_roots(self, roots: Sequence[str]) -> None:
         """Raise `UsageError` if one of these roots is not configured, because only the first run can set the root."""
@@ -128,6 +130,7 @@ class KubernetesFolder(OperatorFolder):
     def add_storage(self, dsn: str) -> None:
         storage = self._parse_node_config().get("storage")
         if storage is None:
+            choices.check_new_database(dsn)
             table = {"kind": "postgres", "dsn": dsn, "password_file": f"{SECRETS_FOLDER}/{DATABASE_PASSWORD}"}
             with reading.convert_to_file_error(self.path / VALUES):
                 self._stage_source_file(
@@ -190,7 +193,7 @@ class KubernetesFolder(OperatorFolder):
 
     @override
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
-        self._check_grants(("admin", "app"))
+        self._check_grants(_GRANT_NAMES)
         self._check_values()
         node_config.validate_settings(self._parse_node_config(), self.values, self.path / VALUES)
         self._warn_of_missing_files()
@@ -218,7 +221,7 @@ class KubernetesFolder(OperatorFolder):
             values.check_against_chart(self._read_text(VALUES), defaults)
 
     def _build_kubernetes_secrets(self) -> dict[str, dict[str, bytes]]:
-        """Return the files of the nodes' Secret and of the applications' Secret, keyed by the Secret's name."""
+        """Return the files of the Secrets of the nodes, the applications and Prometheus, keyed by the Secret's name."""
         nodes = {GRANTS: self._read_bytes(GRANTS), "ca.pem": self._read_bytes("tls/ca.pem")}
         for name in self._issue_certificates():
             nodes |= {file: self._read_bytes(f"tls/{file}") for file in (f"{name}.pem", f"{name}.key")}
@@ -228,17 +231,16 @@ class KubernetesFolder(OperatorFolder):
                 raise SetupError(f"{self.path / 'secrets' / name} cannot be part of a Secret; {remedy}")
             nodes[name] = content
         secrets = {self.values.secret or self.release.name: nodes}
-        application = f"{self.release.name}-app"
-        if application in secrets:
-            raise SetupError(
-                f"{self.path / VALUES} has `secret: {application}`, but that name is reserved for the applications'"
-                " Secret; set `secret` to another name"
-            )
-        if self._has_file("app.token"):
-            secrets[application] = {
-                "app.token": self._read_bytes("app.token"),
-                "api-ca.pem": self._read_bytes("tls/api-ca.pem"),
-            }
+        for client in _CLIENTS:
+            secret = f"{self.release.name}-{client}"
+            token = f"{client}.token"
+            if secret in secrets:
+                raise SetupError(
+                    f"{self.path / VALUES} has `secret: {secret}`, but that name is reserved for the Secret with"
+                    f" {token}; set `secret` to another name"
+                )
+            if self._has_file(token):
+                secrets[secret] = {token: self._read_bytes(token), "api-ca.pem": self._read_bytes("tls/api-ca.pem")}
         return secrets
 
     def _warn_of_missing_files(self) -> None:
@@ -258,6 +260,11 @@ class KubernetesFolder(OperatorFolder):
             self.warnings.append(
                 f"{file} has `found: true`, which would create an empty cluster if you ever had to rebuild Kubernetes"
                 " or the namespace; remove it once all pods are ready"
+            )
+        if chosen.monitoring.pod_monitor and not self._has_file("monitor.token"):
+            self.warnings.append(
+                f'Prometheus cannot read the metrics without {self.path / "monitor.token"}; see "Monitor" in'
+                " `garbagetruck docs deploy/helm`"
             )
         has_sidecar = any(each.is_sidecar for each in chosen.extra_containers)
         if chosen.extra_containers and not has_sidecar and node_config.is_backup_local(self._parse_node_config()):

@@ -139,6 +139,10 @@ class TlsValues(msgspec.Struct, rename="camel"):
     api_secret: str = ""
 
 
+class MonitoringValues(msgspec.Struct, rename="camel"):
+    pod_monitor: bool | None = False
+
+
 class ContainerValues(msgspec.Struct, rename="camel"):
     name: str
     image: str
@@ -161,6 +165,7 @@ class Values(msgspec.Struct, rename="camel"):
     replicas: int = 3
     secret: str = ""
     tls: TlsValues = msgspec.field(default_factory=TlsValues)
+    monitoring: MonitoringValues = msgspec.field(default_factory=MonitoringValues)
     pod_security_context: SecurityValues | None = msgspec.field(default_factory=SecurityValues)
     """None leaves the user and the groups to the platform."""
     extra_containers: list[ContainerValues] = []

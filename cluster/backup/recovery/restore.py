@@ -12,6 +12,7 @@ Invariants:
 """
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -72,8 +73,9 @@ from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.directory import PREFIX
 from garbagetruck.storage.errors import EntriesMissing
-from garbagetruck.storage.postgres.address import SCHEMES
+from garbagetruck.storage.postgres.address import SCHEMES, Address
 from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.postgres.tls_mode import require_tls_mode
 from garbagetruck.storage.protocol import Storage, require_no_writes_since, watch_for_writes
 from garbagetruck.storage.records import Incarnation, Reservation
 
@@ -429,6 +431,7 @@ def build_storage_section(section: StorageSection, source: str) -> StorageSectio
     changed = replace(section, kind="postgres", dsn=Secret(source), folder=None, lock_timeout_ms=lock_timeout_ms)
     try:
         format_storage_location(changed)
+        require_tls_mode(Address(source), os.environ)
     except ValueError as error:
         raise SourceAway(str(error)) from None
     return changed

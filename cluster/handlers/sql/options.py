@@ -21,7 +21,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
@@ -45,13 +44,13 @@ from garbagetruck.cluster.handlers.sql.parameters import (
 )
 from garbagetruck.cluster.handlers.sql.references.options import describe_declaration, read_declarations
 from garbagetruck.storage.postgres.address import Address
+from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, NO_TLS_MODE, lacks_tls_mode
 
 CONNECTIONS_MAX = 100
 PASSWORD_BYTES_MAX = 4_096
 STEP_ROWS_MAX_DEFAULT = 1
 
 _TLS_MODES = ("disable", "require", "verify-ca", "verify-full")
-_TLS_REMEDY = "append sslmode=verify-full&sslrootcert=FILE; to connect without TLS, append sslmode=disable"
 
 
 class StepOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -182,10 +181,9 @@ def _check_address(handler: str, options: SqlOptions) -> None:
         raise build_dsn_error("is missing the user, the host or the database")
     mode = address.for_driver.get("sslmode")
     if mode not in (None, *_TLS_MODES):
-        raise build_dsn_error("has an sslmode that is unknown or falls back to plain text", _TLS_REMEDY)
-    is_local = all(is_loopback(host) or host.startswith("/") for host in hosts)
-    if mode is None and not is_local:
-        raise build_dsn_error("connects to another machine and has no sslmode", _TLS_REMEDY)
+        raise build_dsn_error("has an sslmode that is unknown or falls back to plain text", CHOOSE_TLS_MODE)
+    if lacks_tls_mode(address, address.hosts, {}):
+        raise build_dsn_error(NO_TLS_MODE, CHOOSE_TLS_MODE)
     if address.password is not None and options.password_file:
         raise HandlerSettingsError(
             handler, "password_file", "is set, but the dsn has a password, too", "remove the password from the dsn"

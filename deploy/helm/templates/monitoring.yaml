@@ -19,6 +19,14 @@ spec:
   podMetricsEndpoints:
     - port: http
       interval: 15s
+      scheme: https
+      authorization:
+        credentials: { name: {{ .Release.Name }}-monitor, key: monitor.token }
+      tlsConfig:
+        ca:
+          secret: { name: {{ .Release.Name }}-monitor, key: api-ca.pem }
+        # Prometheus connects to a pod's address, which is in no certificate.
+        serverName: {{ .Release.Name }}.{{ .Release.Namespace }}.svc
       # The metrics' label `namespace` is a namespace of GarbageTruck. OpenShift overrides this setting, and
       # renames that label to `exported_namespace`. The alerts and the dashboard take either.
       honorLabels: true

@@ -17,6 +17,7 @@ from garbagetruck.cli.app import app
 from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
 from garbagetruck.storage.errors import StorageError
+from garbagetruck.storage.postgres import tls_mode
 from garbagetruck.storage.postgres.address import Address
 from tests import programs
 from tests.contract.storage.conftest import named_binaries
@@ -218,6 +219,18 @@ async def test_error_explains_standby_only_address(database, standby, tmp_path):
 async def test_managed_service_dsns_work(database, server_with_tls, reachable_folder, monkeypatch, works, query):
     monkeypatch.setenv("SSL_CERT_FILE", str(reachable_folder / "certificates/ca.pem"))
     await works(database, database.dsn().replace("sslmode=disable", query))
+
+
+async def test_i21_another_machine_gets_no_plain_text_unless_sslmode_allows_it(database, monkeypatch):
+    monkeypatch.setattr(tls_mode, "is_loopback", lambda _: False)
+    with pytest.raises(StorageError, match=r"TLS is required, because .* has no sslmode"):
+        await stores(database, database.dsn().replace("sslmode=disable", "connect_timeout=5"))
+    await stores(database, database.dsn())
+
+
+async def test_another_machine_with_tls_needs_no_sslmode_to_connect(database, server_with_tls, monkeypatch):
+    monkeypatch.setattr(tls_mode, "is_loopback", lambda _: False)
+    await stores(database, database.dsn().replace("sslmode=disable", "connect_timeout=5"))
 
 
 async def test_channel_binding_requires_verified_server(database, server_with_tls):

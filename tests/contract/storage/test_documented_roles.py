@@ -53,7 +53,7 @@ class Roles:
         async with self.open("writer") as early:
             with pytest.raises(SchemaTooOld):
                 await early.incarnations.list_reservations()
-        assert "snapshot migrate --from postgresql://garbagetruck_owner@" in self._text
+        assert "snapshot migrate --from 'postgresql://garbagetruck_owner@" in self._text
         migrated = await asyncio.to_thread(self.migrate)
         assert migrated.exit_code == 0, migrated.output
         assert "w0rd" not in migrated.output

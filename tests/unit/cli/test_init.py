@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from garbagetruck.base.addresses import split_address
@@ -26,7 +27,7 @@ from tests.cluster_fixtures.pages import blocks
 FIRST = ("--node", "n1", "--root", "/srv/uploads")
 CLOUD_HOST = "ip-10-20-30-40.eu-central-1.compute.internal.production.example.cloud"
 LONGEST_HOST = ".".join(["a" * 63] * 3 + ["b" * 49, "example.com"])
-DSN = "postgresql://truck@db.example.com/truck"
+DSN = "postgresql://truck@db.example.com/truck?sslmode=require&connect_timeout=5"
 
 
 @pytest.fixture
@@ -87,6 +88,17 @@ def test_defaults_are_those_of_production(folder):
     assert settings.api_tls.certificate.exists()
     assert (file["roots"], file["trash"], file["free_space_min"]) == (["/srv/uploads"], "7d", "5%")
     assert [name for name, each in settings.handlers.items() if each.kind == "file"] == ["file"], "it invents no root"
+
+
+def test_i21_prometheus_gets_tls_and_a_token_that_only_reads(folder):
+    init(*FIRST, "--node", "n2")
+    (job,) = yaml.safe_load((folder / "prometheus.yml").read_text())["scrape_configs"]
+    assert (job["scheme"], job["static_configs"]) == ("https", [{"targets": ["n1:7201", "n2:7201"]}])
+    assert "garbagetruck" in job["job_name"], "the alerts look for this word"
+    assert (folder / "tls" / Path(job["tls_config"]["ca_file"]).name).exists()
+    token = (folder / Path(job["authorization"]["credentials_file"]).name).read_text().strip()
+    grant = tomllib.loads((folder / "n1/grants.toml").read_text())["monitor"]
+    assert grant == {"role": "monitor", "proofs": [grants.token_proof(token)], "namespaces": ["*"]}
 
 
 def test_only_the_creating_run_founds_and_only_one_machine(folder):
@@ -278,11 +290,12 @@ def test_no_key_is_overwritten(folder):
     assert contents(folder) == before
 
 
-def test_scratch_of_the_first_run_is_the_default_root(folder):
+def test_i21_scratch_of_the_first_run_leaves_the_default_on_the_main_root(folder):
     assert commands(*FIRST, "--scratch", "/srv/scratch/")[-1] == "garbagetruck namespace set scratch --grace-min 10s"
     handlers = settings_of(folder / "n1").handlers
-    assert not handlers["file"].options["default_root"]
-    assert dict(handlers["tmp"].options) == {"roots": ["/srv/scratch"], "directories": True, "default_root": True}
+    assert next(name for name, each in handlers.items() if each.options.get("default_root")) == "file"
+    written = tomllib.loads((folder / "cluster.toml").read_text())["handlers"]["tmp"]
+    assert (written["roots"], written["trash"], written["default_root"]) == (["/srv/scratch"], "0s", True)
     assert variables_of(folder / "n1/scratch.env")["NAMESPACE"] == "scratch"
 
 
@@ -369,6 +382,7 @@ def test_roots_may_share_their_last_name(folder):
         ((*FIRST, "--root", "/var"), "/var/lib/garbagetruck"),
         ((*FIRST, "--root", "/var/lib/garbagetruck/files"), "/var/lib/garbagetruck"),
         ((*FIRST, "--scratch", "/srv/uploads"), "--scratch"),
+        ((*FIRST, "--postgres", "postgresql://truck@db.example.com/truck"), "sslmode"),
         ((*FIRST, "--scratch", "/srv"), "/srv/uploads"),
         ((*FIRST, "--postgres", "mysql://me:secret@db"), "dsn"),
         ((*FIRST, "--postgres", ""), "dsn"),

@@ -18,7 +18,7 @@ from garbagetruck.cluster.access import grants, issuing
 from tests.architecture.checkout import ROOT
 
 FIRST = ("--kubernetes", "apps/truck", "--image", "example.com/truck:1.10", "--claim", "uploads", "--user", "1000:33")
-DSN = "postgresql://truck@db.example.com/truck"
+DSN = "postgresql://truck@db.example.com/truck?sslmode=require&connect_timeout=5"
 DIGEST = "@sha256:" + "a" * 64
 
 
@@ -120,6 +120,21 @@ def test_secrets_have_no_authority_key_and_no_admin_token(folder):
     assert {*application} == {"app.token", "api-ca.pem"}
     assert grants.token_proof(application["app.token"].decode().strip()).encode() in nodes["grants.toml"]
     assert [name for name in contents(folder) if stat.S_IMODE((folder / name).stat().st_mode) != 0o600] == []
+
+
+@already_written
+def test_i21_prometheus_gets_a_token_that_only_reads(folder):
+    secret = secrets_of(folder)["truck-monitor"]
+    assert {*secret} == {"monitor.token", "api-ca.pem"}
+    grant = tomllib.loads((folder / "grants.toml").read_text())["monitor"]
+    assert (grant["role"], grant["proofs"]) == (
+        "monitor",
+        [grants.token_proof(secret["monitor.token"].decode().strip())],
+    )
+
+    (folder / "monitor.token").unlink()
+    edit(folder / "values.yaml", "podMonitor: false", "podMonitor: true")
+    assert "Prometheus cannot read the metrics" in init().stderr
 
 
 @already_written
@@ -279,6 +294,7 @@ def test_image_is_read_as_docker_reads_it(folder, given, repository, tag):
         ("--postgres", "postgresql://truck:secret@db/truck"),
         ("--postgres", "postgresql://db/truck?password=secret"),
         ("--node", "n1"),
+        ("--postgres", "postgresql://truck@db.example.com/truck"),
         ("--scratch", "/srv/scratch"),
     ],
 )

@@ -177,7 +177,7 @@ async def test_advised_commands_have_the_same_words(story, which, seed, tmp_path
 
 
 INITS = {
-    "machines": "--node n1 --node n2 --root /srv/uploads --postgres postgresql://truck@db/truck",
+    "machines": "--node n1 --node n2 --root /srv/uploads --postgres postgresql://truck@localhost/truck",
     "kubernetes": "--kubernetes apps/truck --image example.com/truck:1 --claim uploads",
 }
 

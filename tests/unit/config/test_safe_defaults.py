@@ -2,6 +2,8 @@
 
 import pytest
 
+from garbagetruck.cluster.backup.recovery.errors import RecoveryError
+from garbagetruck.cluster.backup.recovery.snapshots import locate_storage
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.tls_mode import require_tls_mode
 from tests.support.configuration import MINIMAL, load, problems
@@ -141,6 +143,12 @@ def test_i21_a_storage_without_sslmode_is_refused(tmp_path):
     assert "append sslmode=verify-full" in found["storage.dsn"]
     assert "swordfish" not in found["storage.dsn"]
     assert load(tmp_path, MINIMAL, {"PGSSLMODE": "require"}, {"storage.dsn": REMOTE}).warnings == ()
+
+
+def test_i21_a_command_refuses_a_source_without_sslmode(monkeypatch):
+    monkeypatch.delenv("PGSSLMODE", raising=False)
+    with pytest.raises(RecoveryError, match="has no sslmode"):
+        locate_storage(REMOTE, None, "")
 
 
 def test_a_node_with_enforced_grants_starts_without_sslmode_and_says_that_it_needs_tls(tmp_path):

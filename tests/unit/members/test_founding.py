@@ -54,8 +54,9 @@ def test_a_restart_does_not_lower_a_raised_grace(opening):
     assert cleanup_of(log).grace_ms_min == 86_400_000
 
 
-def test_existing_cluster_keeps_its_grace(opening):
+@pytest.mark.parametrize("age_ms", [1, 60_000])
+def test_existing_cluster_keeps_its_grace(opening, age_ms):
     log = founded(opening("2s"))
-    log.outlast(60_000)
+    log.outlast(age_ms)
     log.many(*opening("15m"))
     assert cleanup_of(log).grace_ms_min == 2_000
