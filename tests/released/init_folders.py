@@ -18,7 +18,8 @@ from garbagetruck.cli.app import app
 from garbagetruck.cluster.access import issuing
 
 HOSTS = ("n1.example.com", "n2.example.com", "n3.example.com")
-PLACES = ("--root=/srv/uploads", "--scratch=/srv/scratch", "--postgres=postgresql://truck@db.example.com/truck")
+DATABASE = "postgresql://truck@db.example.com/truck?sslrootcert=system"
+PLACES = ("--root=/srv/uploads", "--scratch=/srv/scratch", f"--postgres={DATABASE}")
 
 
 def init(folder, *flags):

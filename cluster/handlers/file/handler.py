@@ -48,7 +48,7 @@ from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, MayPurge, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specific, observe
-from garbagetruck.cluster.handlers.file.retention import Retention, read_retention, read_trash_ms  # noqa: F401
+from garbagetruck.cluster.handlers.file.retention import Retention, read_retention
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex

@@ -221,11 +221,23 @@ async def test_managed_service_dsns_work(database, server_with_tls, reachable_fo
     await works(database, database.dsn().replace("sslmode=disable", query))
 
 
-async def test_i21_another_machine_gets_no_plain_text_unless_sslmode_allows_it(database, monkeypatch):
+async def test_i21_another_machine_without_tls_learns_nothing_unless_sslmode_allows_it(database, monkeypatch):
     monkeypatch.setattr(tls_mode, "is_loopback", lambda _: False)
-    with pytest.raises(StorageError, match=r"TLS is required, because .* has no sslmode"):
-        await stores(database, database.dsn().replace("sslmode=disable", "connect_timeout=5"))
-    await stores(database, database.dsn())
+    heard = bytearray()
+
+    async def decline_tls(reader, writer):
+        heard.extend(await reader.read(1_000))
+        writer.write(b"N")
+        writer.close()
+
+    async with await asyncio.start_server(decline_tls, HOST, 0) as plain:
+        dsn = f"postgresql://annabel@{HOST}:{plain.sockets[0].getsockname()[1]}/postgres"
+        with pytest.raises(StorageError, match=r"TLS is required, because .* has no sslmode"):
+            await stores(database, dsn)
+        assert b"annabel" not in heard
+        with pytest.raises(StorageError):
+            await stores(database, f"{dsn}?sslmode=prefer")
+        assert b"annabel" in heard
 
 
 async def test_another_machine_with_tls_needs_no_sslmode_to_connect(database, server_with_tls, monkeypatch):

@@ -188,7 +188,9 @@ def test_changed_sources_reach_every_machine(folder):
 def test_no_edited_file_is_overwritten(folder):
     init(*FIRST)
     (folder / "n1/founder").unlink()
-    edited = [each for each in folder.rglob("*") if each.suffix in (".toml", ".env", ".service") or not each.suffix]
+    edited = [
+        each for each in folder.rglob("*") if each.suffix in (".toml", ".env", ".service", ".yml") or not each.suffix
+    ]
     edited = [each for each in edited if each.is_file()]
     for each in edited:
         append(each, "# mine\n")
@@ -384,8 +386,8 @@ def test_roots_may_share_their_last_name(folder):
         ((*FIRST, "--scratch", "/srv/uploads"), "--scratch"),
         ((*FIRST, "--postgres", "postgresql://truck@db.example.com/truck"), "sslmode"),
         ((*FIRST, "--scratch", "/srv"), "/srv/uploads"),
-        ((*FIRST, "--postgres", "mysql://me:secret@db"), "dsn"),
-        ((*FIRST, "--postgres", ""), "dsn"),
+        ((*FIRST, "--postgres", "mysql://me:secret@db"), "--postgres"),
+        ((*FIRST, "--postgres", ""), "--postgres"),
         ((*FIRST, "--node", ",".join(f"m{each}" for each in range(15))), "members"),
     ],
 )

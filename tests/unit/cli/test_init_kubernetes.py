@@ -366,7 +366,7 @@ def test_example_leaves_its_user_to_the_platform_if_the_nodes_do(folder, ids):
         ("postgresql://localhost/truck", "", True),
         ("postgresql:///truck?host=/cloudsql/a", "", True),
         ("postgresql://localhost/truck", ", restartPolicy: Always", False),
-        ("postgresql://localhost.example.com/truck", "", False),
+        ("postgresql://localhost.example.com/truck?sslmode=require", "", False),
     ],
 )
 @already_written
