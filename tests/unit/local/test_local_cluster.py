@@ -141,7 +141,7 @@ def test_fresh_removes_nothing_in_foreign_folder(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("storage", "kind", "has_folder"),
     [
-        ("none", "directory", False),
+        ("none", "memory", False),
         ("folder", "directory", True),
     ],
 )
