@@ -23,10 +23,13 @@ from garbagetruck.chaos.worker_steps import Mishap, Reached, Step, StepReader
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 
 WORKERS = {"w1": (STORE, 1), "w2": (STORE, 2), "w3": (DATABASE, 1)}
 """The handler and concurrency of each worker. Low concurrency makes the leader send tasks before a worker is free."""
+BLIND = "w2"
+"""The worker that has no `observe`. The others tell a job that keeps on success whether its targets exist."""
 EMBARGO_S = 5
 MAY_KEEP = {"may_keep": True}
 LATE_SHARE = 0.1
@@ -165,8 +168,13 @@ class Worker:
     async def _run(self) -> None:
         endpoints = self._workers.chance.choice(([BALANCER], self._workers.transport.addresses))
         handler, concurrency = WORKERS[self.process.name]
+        observe = None if self.process.name == BLIND else self._observe
         async with connect(self.process, endpoints) as truck:
-            await truck.work(handler, self._delete, name=self.process.name, concurrency=concurrency)
+            await truck.work(handler, self._delete, observe=observe, name=self.process.name, concurrency=concurrency)
+
+    async def _observe(self, task: Task) -> str:
+        """Say whether the object exists, but only before a job leases it. A cleanup gets no identity to fence with."""
+        return NOT_OBSERVED if task.generation else self._workers.application.stores.own.identity(task.path)
 
     async def before_request(self, request: object) -> None:
         await self._allow_faults_at_reached_steps(self.reader.steps_before_request(request))

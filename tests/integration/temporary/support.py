@@ -35,7 +35,8 @@ class Node:
         secret = {"file": str(folder / "secret")}
         blobs = {"kind": "s3", "endpoint_url": f"http://127.0.0.1:{store_port}", "region": "here", "fence": "version"}
         blobs |= {"buckets": {"media": ["tmp/"]}, "credentials": {"access_key_id": secret, "secret_access_key": secret}}
-        handlers = {"flat": {"kind": "file", "roots": [str(self.flat)]}} | ({"blobs": blobs} if store_port else {})
+        flat = {"kind": "file", "roots": [str(self.flat)], "trash": "0s"}
+        handlers = {"flat": flat} | ({"blobs": blobs} if store_port else {})
         (folder / "secret").write_text("unused")
         (folder / "handlers.toml").write_text(tomlkit.dumps({"handlers": handlers}))
         (folder / "grants.toml").write_text(
