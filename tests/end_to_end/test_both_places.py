@@ -135,7 +135,7 @@ def test_i11_copy_that_finds_no_room_or_no_folder_leaves_nothing(mounted, node, 
     assert (found.standing.value, contents(node.flat)) == ("untracked", [])
 
 
-def test_i17_container_that_sees_no_root_is_told(mounted, node, admin, folder, tmp_path):
+def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path):
     (folder / "report").touch()
     with temp_dir() as work:
         (work / "a").touch()
@@ -145,9 +145,7 @@ def test_i17_container_that_sees_no_root_is_told(mounted, node, admin, folder, t
                     "^INVALID_ARGUMENT .*is temporary, or is in a temporary folder", app.use, tmp_path / path
                 )
                 assert work.path.name in drawn
-            lease = admin.acquire("report", ttl=600, cleanup=Cleanup("file", path=folder / "report"))
             refuses("^NOT_PROTECTED .*mount the whole root", app.use, tmp_path / "data/report")
-            admin.release(lease.id, keep_resource=True)
 
 
 def test_volume_with_a_root_in_it_lies_in_none(mounted, node, tmp_path):

@@ -74,8 +74,7 @@ def test_sub_path_that_hides_the_root(pod, node, folder, tmp_path):
     (folder / "report").touch()
     with pod(f"mount --bind {folder} {tmp_path}", f"mount -t tmpfs none {node.files}") as app:
         refuses(re.escape(MOUNT_LIKE_NODES), app.temp_file, tmp_path)
-        with app.use(tmp_path / "report") as file:
-            refuses(f"^INVALID_ARGUMENT .*cannot be kept.*{re.escape(MOUNT_LIKE_NODES)}", file.keep)
+        refuses("^NOT_PROTECTED .*mount the whole root", app.use, tmp_path / "report")
 
 
 def test_read_only_volume(pod, node):
