@@ -220,7 +220,7 @@ def build_client_or_raise(invocation: Invocation, world: World | None = None) ->
         raise ValueError("--tls-certificate and --tls-key go together; give both or neither")
     return connect(
         endpoints,
-        namespace=invocation.namespace,
+        namespace=invocation.namespace or "default",  # an empty flag overrides the variable, too
         timeout=invocation.timeout_s,
         token=_token_source(invocation),
         tls=any(files) and Tls(*files),

@@ -36,26 +36,39 @@ async def locate_after_error(
     return found
 
 
-async def warn_if_name_is_target(truck: Truck, name: str, protection: str, *, timeout: float | None = None) -> None:
-    """Warn if `name` is a path or URL which another resource's cleanup deletes. `protection` is "lease" or "hold"."""
+async def warn_if_name_is_target(truck: Truck, name: str, protection: str) -> None:
+    if mistake := await describe_name_that_is_target(truck, name, protection):
+        print_note(f"Warning: {mistake}.")
+
+
+async def describe_name_that_is_target(
+    truck: Truck, name: str, protection: str, *, timeout: float | None = None
+) -> str:
+    """Describe the mistake if `name` is a path or URL which another resource's cleanup deletes, or else return "".
+
+    `protection` is "lease" or "hold".
+    """
     location = _to_location(name)
     if not is_location(location):
-        return
-    with suppress(GarbageTruckError):  # only a warning depends on this read
+        return ""
+    try:
         story = await truck.resources.explain(location, timeout=timeout)
-        if _is_protected_by_path(story, protection):
-            return
-        if story.owner and not story.is_by_target:
-            owner = story.owner
-        elif story.resource is not None and not is_cleaned_or_untracked(story):
-            owner = story.resource.name
-        else:
-            return
-        if owner != name:
-            print_note(
-                f"Warning: a {protection} protects a name, not a path. {name} belongs to the resource {owner},"
-                f" so {protection} that one to protect it."
-            )
+    except GarbageTruckError:  # the caller may not be allowed to read
+        return ""
+    if _is_protected_by_path(story, protection):
+        return ""
+    if story.owner and not story.is_by_target:
+        owner = story.owner
+    elif story.resource is not None and not is_cleaned_or_untracked(story):
+        owner = story.resource.name
+    else:
+        return ""
+    if owner == name:
+        return ""
+    return (
+        f"a {protection} protects a name, not a path. {name} belongs to the resource {owner},"
+        f" so {protection} that one to protect it"
+    )
 
 
 def _is_protected_by_path(story: Story, protection: str) -> bool:

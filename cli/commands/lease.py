@@ -15,7 +15,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
-from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
+from garbagetruck.base.tickets import format_ticket_as_name_warning, has_ticket, resembles_ticket
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -35,14 +35,14 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.locating import hints_if_empty, warn_if_name_is_target
+from garbagetruck.cli.locating import describe_name_that_is_target, hints_if_empty, warn_if_name_is_target
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
-from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound, SessionEnded
+from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound, SessionEnded, invalid
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
 from garbagetruck.client.world import build_program_labels
 lazy from garbagetruck.cli.processes import guardian
@@ -55,7 +55,7 @@ CONCURRENT_READS_MAX = 32
 CONCURRENT_CLOSES_MAX = 32
 CLEANUP_WAITS = "the holder may still be running, so the cleanup waits for the rest of its TTL (--own skips that wait)"
 
-WARNING_SHARE_OF_TTL = 0.1
+CHECK_SHARE_OF_TTL = 0.1
 COLUMNS = (
     Column("ID"),
     Column("RESOURCE"),
@@ -173,7 +173,7 @@ def acquire(
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
     lease_options = invocation.build_acquire_options(ttl)
-    _warn_if_name_is_ticket([resource, *(more or ())])
+    _refuse_ticket_as_name([resource, *(more or ())])
     if more:
         _acquire_existing_resources(invocation, [resource, *more], **lease_options)
         return
@@ -186,10 +186,13 @@ def acquire(
     print_record(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
-def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
+def _refuse_ticket_as_name(names: Sequence[str]) -> None:
+    """Refuse a name that contains a ticket. A name that is only as long as one may be meant, and gets a warning."""
+    mistake = format_ticket_as_name_warning('run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup')
+    if any(map(has_ticket, names)):
+        fail(mistake, Exit.USAGE)
     if any(map(resembles_ticket, names)):
-        remedy = 'run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup'
-        print_note(f"Warning: {format_ticket_as_name_warning(remedy)}")
+        print_note(f"Warning: {mistake}")
 
 
 def _acquire_existing_resources(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
@@ -227,8 +230,10 @@ async def _acquire_lease_and_print_warnings(
         raise
     if not lease_options["cleanup"] and not lease_options["existing"]:
         # Nothing may be renewing the lease, so this may take only a small part of its TTL.
-        timeout_s = min(invocation.timeout_s, lease.record.ttl_ms / 1_000 * WARNING_SHARE_OF_TTL)
-        await warn_if_name_is_target(truck, resource, "lease", timeout=timeout_s)
+        timeout_s = min(invocation.timeout_s, lease.record.ttl_ms / 1_000 * CHECK_SHARE_OF_TTL)
+        if mistake := await describe_name_that_is_target(truck, resource, "lease", timeout=timeout_s):
+            await truck.release(lease)
+            raise invalid("resource", mistake)
     erase = format_erasing_advice(with_resource_context(invocation, resource, lease_options["cleanup"] or ()))
     if lease.similar_resource:
         print_note(f"Warning: {leases.format_similar_name_warning(lease)} and --existing")
@@ -525,7 +530,7 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
             "keep_resource": keep_resource,
         }
         raise typer.Exit(_exec_with_ticket(invocation, resource, argv, ttl, **options))
-    _warn_if_name_is_ticket([resource])
+    _refuse_ticket_as_name([resource])
     if ttl is None:
         context.fail("Missing option '--ttl'." if resource.strip() else "RESOURCE is empty; give a name or a ticket.")
     lease_options = invocation.build_acquire_options(ttl)

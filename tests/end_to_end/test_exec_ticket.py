@@ -250,9 +250,9 @@ def test_name_that_begins_like_a_ticket_stays_a_name(upload):
 @long
 def test_ticket_as_a_name_is_warned_of(upload, truck, caplog):
     code, _, err = upload.run("--ttl=1m", "--cleanup=file:path=other", script="true")
-    assert (code, err.count(WARNING)) == (0, 1)
+    assert (code, err.count(WARNING)) == (Exit.USAGE, 1)
     for flags in ("", "--existing", "--existing other"):
-        _, err = upload.cli(f"lease acquire --ttl 1s {flags}", upload.ticket, exits=None)
+        _, err = upload.cli(f"lease acquire --ttl 1s {flags}", upload.ticket, exits=Exit.USAGE)
         assert err.count(WARNING) == 1
         assert upload.ticket not in err
     caplog.clear()

@@ -10,6 +10,7 @@ import pytest
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.output.advice import format_advised_command
+from garbagetruck.client import connect
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.v1 import resource_pb2
@@ -181,27 +182,29 @@ async def test_the_file_in_the_current_folder_is_not_called_permanent(site, tmp_
 @pytest.mark.parametrize(
     ("line", "exits"),
     [
-        ("lease acquire {} --ttl 1m --endpoints {at}", 0),
+        ("lease acquire {} --ttl 1m --endpoints {at}", 1),
         ("lease acquire {} --ttl 1m --existing --endpoints {at}", 4),
     ],
 )
 @pytest.mark.parametrize("typed", ["{}/f", "./f"])
-async def test_a_lease_on_the_path_of_another_resource_warns(site, tmp_path, monkeypatch, line, exits, typed):
+async def test_i21_a_lease_on_the_path_of_another_resource_is_refused(site, tmp_path, monkeypatch, line, exits, typed):
     monkeypatch.chdir(tmp_path)
     await site.lease("owner", f"{tmp_path}/f".removeprefix("/"))
     line = line.format(typed.format(tmp_path), at=f"127.0.0.1:{site.api.port}")
     assert "belongs to the resource owner" in (await as_printed(f"garbagetruck {line}", exits)).output
 
 
-async def test_a_command_under_a_lease_on_the_path_of_another_resource_is_warned(site):
+async def test_i21_a_command_under_a_lease_on_the_path_of_another_resource_is_refused(site):
     line = ["lease", "exec", "/srv/a b", "--ttl", "1m", "--endpoints", f"127.0.0.1:{site.api.port}", "--", "true"]
     program = Path(sys.executable).with_name("garbagetruck")
-    ran = await asyncio.to_thread(subprocess.run, [program, *line], capture_output=True, text=True, check=True)
+    ran = await asyncio.to_thread(subprocess.run, [program, *line], capture_output=True, text=True, check=False)
+    assert ran.returncode == 1
     assert "belongs to the resource job" in ran.stderr
 
 
 async def test_a_hold_on_the_path_of_another_resource_warns(site):
-    await output_of(site.api, "lease acquire '/srv/a b' --ttl 1m")
+    async with connect(f"127.0.0.1:{site.api.port}", timeout=30) as truck:
+        await truck.acquire("/srv/a b", ttl=60)
     assert "belongs to the resource job" in await output_of(site.api, "resource hold '/srv/a b' --reason x")
 
 

@@ -87,6 +87,15 @@ async def test_i12_a_refused_import_sends_every_batch(api, tmp_path, monkeypatch
     assert sum(each.endswith("/BatchAcquire") for each in api.tally.started) == 5
 
 
+@pytest.mark.parametrize("line", ["status", "lease renew a", "worker worker -- true"])
+async def test_i21_token_is_not_sent_to_a_name_without_tls(api, monkeypatch, line):
+    """Names below `localhost` never leave the machine, but the client does not rely on any resolver."""
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", RESIZER)
+    refused = await as_printed(f"garbagetruck --endpoints node.localhost:{api.port} {line}", 2)
+    assert "GARBAGETRUCK_INSECURE_PLAINTEXT=1" in refused.output
+    assert api.tally.started == []
+
+
 async def test_empty_token_file_stops_other_commands(api, tmp_path):
     (tmp_path / "empty").touch()
     await output_of(api, "cleanup pause --token-file empty", 2)

@@ -295,6 +295,13 @@ async def test_node_without_room_for_a_stream_costs_one_warning(cluster, capsys)
     assert "api.streams_max" in line
 
 
+async def test_consent_to_plaintext_is_passed_on_but_never_invented(cluster, monkeypatch, capfd):
+    for value in ("", "1"):
+        monkeypatch.setenv("GARBAGETRUCK_INSECURE_PLAINTEXT", value)
+        await cluster.hold("sh", "-c", "echo $GARBAGETRUCK_INSECURE_PLAINTEXT", pass_credentials=True)
+        assert capfd.readouterr().out.strip() == value
+
+
 @pytest.mark.parametrize("passes", [False, True])
 @pytest.mark.parametrize("file", ["", "/secret/token"], ids=["variable", "file"])
 async def test_credentials_are_passed_only_on_request(cluster, monkeypatch, capfd, file, passes):
