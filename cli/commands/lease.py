@@ -3,8 +3,8 @@
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import batched
 from typing import Annotated, Any
@@ -218,6 +218,7 @@ async def _acquire_lease_and_print_warnings(
     acquire: Callable[..., Awaitable[Lease]],
     *,
     hosting: Hosting,
+    keep_resource: bool = False,
     **lease_options: Any,
 ) -> Lease:
     """Acquire a lease with `acquire`, which has the arguments of `Truck.acquire`, and print any warnings about it."""
@@ -237,7 +238,7 @@ async def _acquire_lease_and_print_warnings(
     erase = format_erasing_advice(with_resource_context(invocation, resource, lease_options["cleanup"] or ()))
     if lease.similar_resource:
         print_note(f"Warning: {leases.format_similar_name_warning(lease)} and --existing")
-    if lease.kept:
+    if lease.kept and not keep_resource:
         print_note(
             f"Note: {leases.format_kept_notice(lease)}. The cluster does not know whether it still exists. {erase}"
         )
@@ -365,10 +366,19 @@ def release(
         return [errors[each] for each in ids]
 
     caller = allow_unusable_token(invocation) if keep_resource else invocation
-    results = list(zip(ids, run_with_client(caller, release_leases), strict=True))
+    with _reporting_failed_sync():
+        results = list(zip(ids, run_with_client(caller, release_leases), strict=True))
     refused = {lease_id: error for lease_id, error in results if error is not None}
     done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
     _print_lease_results(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
+
+
+@contextmanager
+def _reporting_failed_sync() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        fail(f"a file could not be written to the disk, so it is not kept: {error}", Exit.REFUSED)
 
 
 def _warn_about_release_on_behalf(invocation: Invocation) -> None:
@@ -538,7 +548,9 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     async def run_under_lease(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource)
         return await leased.run(
-            _acquire_lease_and_print_warnings(truck, invocation, resource, leased.enter, **lease_options)
+            _acquire_lease_and_print_warnings(
+                truck, invocation, resource, leased.enter, keep_resource=keep_resource, **lease_options
+            )
         )
 
     raise typer.Exit(run_with_client(allow_unusable_token(invocation), run_under_lease, fresh_ids=True))

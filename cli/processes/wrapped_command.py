@@ -207,6 +207,8 @@ class WrappedCommand[LeaseT: Lease | None](ABC):
                 case GuardianReport.EXITED, number:
                     returncode = number
                     self._on_exit(command, number)
+                case GuardianReport.OVERDUE, _:
+                    raise AssertionError("the guardian has no deadline")
                 case GuardianReport.KILLED, _:
                     print_note("the command did not exit after SIGTERM; sending SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:

@@ -2,6 +2,7 @@
 
 - An acquire that fails or is cancelled leaves no lease behind, unless the caller gave a request id and may repeat it.
 - A block keeps its resource only if its body completed and its lease is not lost.
+- A keep first syncs the lease's files (I21).
 - A keep continues if its caller is cancelled. With `resume`, the keep is retried until the cluster answers.
 - If an erasure refuses the keep of a block, the lease ends with the block, because the erasure waits for it (I20).
 """
@@ -12,6 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, override
 
+from garbagetruck.client.calls.syncing import sync_leased_files
 from garbagetruck.client.connection.caller import Caller, on_client_thread
 from garbagetruck.client.connection.connection import CallBackoff
 from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
@@ -171,13 +173,15 @@ class Holdings:
             self.release_with_next_heartbeat(tracked)
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
-        """Send the request that makes a lease's resource permanent.
+        """Sync a lease's files, and send the request that makes its resource permanent.
 
         If the session has taken over that request from the caller (`Wish.KEEP`), it is retried until the cluster
         responds.
         """
         backoff = CallBackoff(self._caller.world.random)
         try:
+            if tracked.place is None:  # A temporary block has synced its own path.
+                await sync_leased_files(self._caller, (tracked.lease.id,))
             while True:
                 try:
                     return await self._registration.release(tracked, timeout, keep_resource=True)

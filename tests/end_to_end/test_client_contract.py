@@ -135,6 +135,14 @@ def file_cleanup(closed, name):
     return {"handler": "file", "path": name}
 
 
+async def begin_job(client, closed, name, **options):
+    """Enter a block that keeps on success, and write its file only then. A file from before would be kept at once."""
+    options = {"keepResource": True} | options
+    lease = await client.enter(name, cleanup={"handler": "file", "path": name}, **options)
+    (closed.data / "files" / name).touch()
+    return lease
+
+
 def exists(closed, name):
     return (closed.data / "files" / name).exists()
 
@@ -190,7 +198,7 @@ async def until_heartbeat(client):
 
 async def test_release_deletes_file_unless_kept(client, closed):
     lone, second, kept, failed, left = made = names(5)
-    cleanups = {name: file_cleanup(closed, name) for name in made}
+    cleanups = {name: file_cleanup(closed, name) for name in (lone, second, left)}
     asked = {"cleanup": [cleanups[lone], cleanups[second]], "graceMs": HOUR_MS, "labels": {"größe": "1"}}
     lease = await client("acquire", lone, ttlMs=HOUR_MS, requestId=lone, **asked)
     assert (await client("acquire", lone, ttlMs=HOUR_MS, requestId=lone, **asked))["id"] == lease["id"]
@@ -203,8 +211,8 @@ async def test_release_deletes_file_unless_kept(client, closed):
 
     assert (await client("open", HOUR_MS))["holder"].startswith("tester-")
     for name in (kept, failed):
-        how = "failed" if name == failed else "completed"
-        await client.job(name, how, cleanup=cleanups[name], graceMs=HOUR_MS, keepResource=True)
+        await begin_job(client, closed, name, graceMs=HOUR_MS)
+        await client.leave(name, "failed" if name == failed else "completed")
     await client("acquire", left, cleanup=cleanups[left], graceMs=HOUR_MS)
     with pytest.raises(Failed, match="refused RESOURCE_NOT_FOUND"):
         await client("acquire", second, existing=True)
@@ -344,9 +352,10 @@ async def test_i14_shared_file_stays_until_unkeep_all(client, closed):
 
 async def test_i14_kept_file_stays_until_unkeep(client, closed):
     upload, duplicate, row = names(3)
-    cleanup = file_cleanup(closed, upload)
+    cleanup = {"handler": "file", "path": upload}
     await client("open", HOUR_MS)
-    assert not (await client.job(upload, cleanup=cleanup, keepResource=True))["kept"]
+    assert not (await begin_job(client, closed, upload))["kept"]
+    await client.leave(upload)
     for name, how, options in (
         (upload, "failed", {"cleanup": cleanup, "keepResource": True}),
         (duplicate, "completed", {"cleanup": [file_cleanup(closed, row), cleanup]}),
@@ -420,7 +429,7 @@ async def test_i15_unknown_outcome_acquire_is_released(driver, wire, closed):
 async def test_i15_close_marks_open_block_lost(client, closed, resume):
     (name,) = names(1)
     await client("open", HOUR_MS, resume=resume)
-    await client.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    await begin_job(client, closed, name)
     await client("close")
     assert (await client("show", name))["lost"]
     with pytest.raises(Failed, match=r"^lost"):
@@ -432,7 +441,7 @@ async def test_i15_close_marks_open_block_lost(client, closed, resume):
 async def test_i15_close_waits_for_pending_keep(driver, wire, closed):
     (name,) = names(1)
     await driver("open", HOUR_MS)
-    await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    await begin_job(driver, closed, name)
     wire.block(Direction.OUT)
     await driver("end", name, "completed")
     await eventually(lambda: wire.conditions[Direction.OUT].held_bytes > len(name))
@@ -450,7 +459,7 @@ async def test_i15_close_waits_for_pending_keep(driver, wire, closed):
 async def test_i15_outage_protects_only_open_block(client, closed):
     running, dropped, late = names(3)
     session = await client("open", 4_000, resume=False)
-    await client.enter(running, cleanup=file_cleanup(closed, running), keepResource=True)
+    await begin_job(client, closed, running)
     await client("acquire", dropped, cleanup=file_cleanup(closed, dropped))
     os.kill(closed.pid, signal.SIGSTOP)
     try:
@@ -477,7 +486,7 @@ async def test_i15_resume_reacquires_remaining_leases(driver, wire, closed):
     before = {}
     for name in (running, confirmed, finished, cleaned, reborn, revoked):
         options = {"graceMs": 0 if name in (cleaned, reborn) else HOUR_MS, "keepResource": name != finished}
-        before[name] = await driver.enter(name, cleanup=file_cleanup(closed, name), **options)
+        before[name] = await begin_job(driver, closed, name, **options)
     await driver("acquire", loose, cleanup=file_cleanup(closed, loose), graceMs=HOUR_MS)
     wire.block(*Direction)
     closed.operator.release(before[revoked]["id"], on_behalf=True)
@@ -571,7 +580,7 @@ async def test_i15_crash_cleans_only_unkept_file(command_of, closed, resume):
             await crashing("open", 3_000, resume=resume)
             await crashing.job(kept, cleanup=file_cleanup(closed, kept), keepResource=True)
             for name in (kept, running):
-                await crashing.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+                await begin_job(crashing, closed, name)
             await crashing.kill()
         await until_state(closed, running, "cleaned")
         await until_state(closed, kept, None)
@@ -587,7 +596,7 @@ async def test_i12_resuming_session_survives_wrong_token(driver, closed, tmp_pat
     file.write_text(TOKEN)
     await driver("connect", closed.api, tokenFile=file, **PATIENT)
     await driver("open", 4_000, resume=True)
-    await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    await begin_job(driver, closed, name)
     file.write_text(new_token())
     await until_shown(driver, name, "inDoubt", value=True)
     assert closed.operator.resources.get(name).lease_count == 1, "its stream still has the right token"

@@ -124,8 +124,13 @@ class Programs:
             await asyncio.gather(*(driver("connect", endpoints, **options) for driver in everybody.values()))
             for name, driver in everybody.items():
                 await driver("open", TTL_MS, **({} if name.endswith("default") else {"resume": False}))
-                await driver.enter(name, cleanup=programs.written(name), keepResource=True)
+                await programs.begin_job(driver, name)
             yield programs
+
+    async def begin_job(self, driver, name):
+        """The file is written under its lease, because one from before would be kept at once."""
+        await driver.enter(name, cleanup={"handler": "file", "path": name}, keepResource=True)
+        self.written(name)
 
     def written(self, name):
         (self._cluster.files / name).touch()
@@ -169,7 +174,7 @@ async def test_i15_files_survive_outage_of_two_ttls(cluster, command_of):
     async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
         resuming = {name: driver for name, driver in programs.survivors.items() if name.endswith("default")}
         for name, driver in resuming.items():
-            await driver.enter(f"meanwhile-{name}", cleanup=programs.written(f"meanwhile-{name}"), keepResource=True)
+            await programs.begin_job(driver, f"meanwhile-{name}")
         await cluster.kill(cluster.ids)
         await programs.kill_victims()
         for name, driver in resuming.items():

@@ -160,7 +160,7 @@ def test_i14_kept_file_survives_failed_retry(cluster: LocalCluster, run: Line) -
     job = "$G lease exec inv/1 --ttl 10s --cleanup file:path=inv1.pdf"
     ran = shell(cluster, f"{job} --keep-resource -- touch {file}; {job} --keep-resource -- false")
     assert ran.returncode == 1
-    assert "was kept" in ran.stderr
+    assert "--unkeep" not in ran.stderr
     until(lambda: run.json("resource explain inv/1")["resource"] is None)
     assert file.exists()
     assert shell(cluster, f"{job} --unkeep -- true").returncode == 0
