@@ -299,21 +299,18 @@ def _refuse_name_of_resource(call: Call, url: ObjectUrl) -> None:
     raise errors.invalid("path", f"{problem}; lease that resource by its name")
 
 
-async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
+async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> None:
     """Raise `CallError` if no handler here matches an object's key, but one that this node lacks might delete it.
 
-    Return "" if no such missing handler could delete the object.
-
-    If no node has the handler, an operator may have removed it permanently. In that case, return a warning instead of
-    raising, with two exceptions that still raise:
+    If no node has the handler, an operator may have removed it permanently, and it deletes nothing. That raises only in
+    two cases:
 
     - The key contains a generated temporary name.
     - The call is a keep in the bucket that is recorded for that handler, because the handler may be added again.
     """
-    doubt = ""
     url = to_object_url(place)
     if url is None or any(root.location == place.root for _, root in _temporary_roots(call)):
-        return doubt
+        return
     for handler, row in [*call.node.machine.stores().items()]:
         has_bucket = any(url.is_in_store(each.name, each.prefix) for each in row.stores)
         is_lacking = handler != ANY_HANDLER and not call.node.cleanups.has_handler(handler)
@@ -321,8 +318,6 @@ async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Pla
             is_at_risk = DRAWN_NAME.search(place.path) or (to_keep and has_bucket)
             if is_at_risk or any(each is None or handler in each for each in await _fetch_voter_stores(call)):
                 raise missing_handler_error(handler)
-            doubt = f"the handler {handler!r} may have cleaned in {place.root}, but no node has that handler any more"
-    return doubt
 
 
 async def _fetch_voter_stores(call: Call) -> list[Sights | None]:

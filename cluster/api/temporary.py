@@ -313,20 +313,9 @@ def _explain_deletion_risk(call: Call, thing: _Thing) -> str:
     if thing.cleanup is None and places.is_in_bucket(place) and DRAWN_NAME.search(place.path):
         foreign = "it has a temporary name, but lies in no root of this cluster, so another cluster may clean it"
         return f"{foreign}; use a client of that cluster, or give a permanent copy another name"
-    if thing.cleanup is None and _is_leased_in_recorded_bucket(call, place):
-        return "it has a lease, but this node has no handler for it; give the nodes that handler again"
     if (hidden := _describe_hidden_root(call, place)) and _mounted_path_may_be_deleted(call, place):
         return f"{hidden}; {MOUNT_WHOLE_ROOT}"
     return ""
-
-
-def _is_leased_in_recorded_bucket(call: Call, place: temporary_pb2.Place) -> bool:
-    """Return True if an object that no handler matches now has an owner, whose cleanup waits for such a handler."""
-    machine = call.node.machine
-    url = places.to_object_url(place)
-    stores = (each for row in machine.stores().values() for each in row.stores)
-    prefixes = (each.prefix for each in stores if url and url.is_in_store(each.name, each.prefix))
-    return any(machine.find_ownership(f"{each}/{place.path}".removesuffix("/")).owner for each in prefixes)
 
 
 def _mounted_path_may_be_deleted(call: Call, place: temporary_pb2.Place) -> bool:

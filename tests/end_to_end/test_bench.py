@@ -188,8 +188,9 @@ def test_every_page_of_leases_and_resources_is_read(environment):
 
 
 def test_temp_file_is_compared_with_leases(environment):
-    rows = measure(environment, "temp-file", "--operations", "12")
+    *rows, file, tree = measure(environment, "temp-file", "--operations", "12")
 
+    assert [(row["kept_files"], row["sync_p50_ms"] > 0) for row in (file, tree)] == [(1, True), (12, True)]
     assert [(row["block"], row["operations"]) for row in rows] == [("async", 12), ("sync", 12)]
     for row in rows:
         for other in ("lease", "lease_without_file"):

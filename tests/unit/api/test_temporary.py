@@ -132,15 +132,6 @@ async def test_i14_keep_in_a_recorded_bucket_needs_its_handler(api):
     assert [await asked("FindOwner"), await asked("Keep")] == ["OK", "HANDLER_DISABLED"]
 
 
-async def test_i21_leased_object_whose_handler_is_away_is_not_called_permanent(api):
-    row = HandlerStores("media", (StoreRecord("media", "here", "s3:/media/media", ""),), 1)
-    api.gateway.apply(RecordStores(api.gateway.clock_ms, "", "", (row,)))
-    await api.admin.acquire("named", ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/named"))
-    api.bucket.prefixes = []
-    assert (await outcome(api.admin.use("s3://media/ours/named"))).startswith("NOT_PROTECTED")
-    assert await outcome(api.admin.use("s3://media/ours/other")) == "entered"
-
-
 @pytest.mark.parametrize("name", ["named", DRAWN])
 async def test_tenant_does_not_learn_whether_an_object_exists(api, name):
     url, answers = f"s3://media/theirs/{name}", {}
