@@ -42,6 +42,8 @@ async def complete(block: BlockState) -> None:
     """Complete a keep that is unfinished when its block ends. This runs on the client's thread."""
     if not places.is_in_bucket(block.place):
         await run_on_new_thread(make_durable, block.path)
+        if open_files.needs_sync_of_siblings(block):
+            await open_files.sync_siblings(block)
     await _make_permanent(block, None)
 
 

@@ -2,6 +2,8 @@
 
 import asyncio
 
+from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.client.calls.syncing import sync_leased_files
 from garbagetruck.client.durability import buffers, descriptors, syncing
 from garbagetruck.client.durability.descriptors import OpenFile
 from garbagetruck.client.temporary import places
@@ -36,4 +38,17 @@ async def flush_and_sync(block: BlockState) -> list[OpenFile]:
     opened = await find(block)
     buffers.flush(opened)  # this stays on the caller's thread, because text files are not thread-safe
     await block.runner.run_on_disk(syncing.sync_with_parents, block.path, opened)
+    if needs_sync_of_siblings(block):
+        await block.runner.run(sync_siblings(block))
     return opened
+
+
+def needs_sync_of_siblings(block: BlockState) -> bool:
+    """Return True if the thing's resource may have other files. That of a drawn name has only one."""
+    return block.lease_block is not None and not block.held[-1].is_part and not DRAWN_NAME.search(block.path.name)
+
+
+async def sync_siblings(block: BlockState) -> None:
+    """Sync all files of the thing's resource, which a keep or a ticket covers, too. Run this on the client's thread."""
+    assert block.lease_block is not None
+    await sync_leased_files(block.leasing.caller, (block.lease_block.lease.id,))

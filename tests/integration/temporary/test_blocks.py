@@ -85,7 +85,7 @@ def test_i16_new_things_follow_a_root_that_was_copied(tmp_path, monkeypatch):
                 assert file.path.parent == old
             goes(file)
         until(lambda: not truck.cleanups.accept_stores("work")[0].changed)
-    shutil.copytree(old, new)
+    shutil.copytree(old, new, symlinks=True)
     for each in tmp_path.rglob("*.toml"):
         each.write_text(each.read_text().replace(str(old), str(new)))
     with node_of(tmp_path, monkeypatch, is_new=False) as truck:

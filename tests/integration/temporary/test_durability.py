@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from garbagetruck import InvalidArgument, temp_dir, temp_file, use
+from garbagetruck import Cleanup, InvalidArgument, temp_dir, temp_file, use
 from garbagetruck.client.durability import syncing
 from garbagetruck.client.temporary.leasing import Leasing
 from tests.integration.cleanup.mounting import Mounts
@@ -95,6 +95,18 @@ def test_i21_file_that_is_only_used_survives_a_power_cut(folder, survivors, call
         file.path.write_text("result")
         CALLS[call](file)
         assert survivors(result_of(file, call)) == ["result"]
+
+
+@pytest.mark.parametrize("call", ["keep", "hand_over"])
+def test_i21_all_files_of_a_resource_survive_a_power_cut(admin, folder, survivors, call):
+    files = [folder / "picture", folder / "description"]
+    admin.acquire(folder.name, ttl=600, cleanup=[Cleanup("file", path=each) for each in files])
+    files[0].touch()
+    with use(files[0]) as file:
+        for each in files:
+            each.write_text("result")
+        CALLS[call](file)
+        assert survivors(folder) == ["result"] * 2
 
 
 def test_i21_untracked_file_survives_a_power_cut(folder, survivors):
