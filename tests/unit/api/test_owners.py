@@ -84,6 +84,9 @@ async def test_a_reused_name_does_not_speak_for_the_earlier_target(site, path):
 
 async def test_a_lease_on_a_path_is_told_that_it_does_not_protect_the_file(site):
     assert "belongs to the resource job" in await output_of(site.api, "lease acquire '/srv/a b' --ttl 1m", 1)
+    async with connect(f"127.0.0.1:{site.api.port}", timeout=30) as truck:
+        assert [each async for each in truck.list_leases(resource="/srv/a b")] == []
+        await truck.acquire("/srv/a b", ttl=60)
     story = await explain(site, "/srv/a b")
     assert (story.resource.name, story.owner, story.is_by_target) == ("/srv/a b", "job", False)
 
