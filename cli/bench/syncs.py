@@ -10,6 +10,7 @@ from pathlib import Path
 
 import garbagetruck
 from garbagetruck.cli.bench.load import Cost, Row, Run, Samples
+from garbagetruck.cli.bench.subject import new_id
 from garbagetruck.client.durability import make_durable
 
 CONTENT = b"garbage\n" * 128
@@ -19,24 +20,23 @@ FILE_ROUNDS = 100
 TREE_ROUNDS = 5
 
 
-def measure_syncs(truck: garbagetruck.SyncTruck, run: Run) -> list[Row]:
+def measure_syncs(truck: garbagetruck.SyncTruck, root: Path, run: Run) -> list[Row]:
     """Return a row for one file, and one for a tree. --operations sets the size of the tree."""
     return [
-        _measure(truck, run, 1, min(run.operations or FILE_ROUNDS, FILE_ROUNDS)),
-        _measure(truck, run, run.operations or TREE_FILES, TREE_ROUNDS),
+        _measure(truck, root, run, 1, min(run.operations or FILE_ROUNDS, FILE_ROUNDS)),
+        _measure(truck, root, run, run.operations or TREE_FILES, TREE_ROUNDS),
     ]
 
 
-def _measure(truck: garbagetruck.SyncTruck, run: Run, files: int, rounds: int) -> Row:
-    make = truck.temp_file if files == 1 else truck.temp_dir
+def _measure(truck: garbagetruck.SyncTruck, root: Path, run: Run, files: int, rounds: int) -> Row:
     writes, keeps, syncs = Samples(), Samples(), Samples()
     for _ in range(rounds):
-        with make() as kept, make() as synced:
-            _time(partial(_write, kept.path, files), writes)
-            _time(kept.keep, keeps)
-            _time(partial(_write, synced.path, files), writes)
-            _time(partial(make_durable, synced.path), syncs)
-            synced.keep()  # its cleanup would disturb the next round
+        kept, synced = root / new_id(), root / new_id()
+        _time(partial(_write, kept, files), writes)
+        with truck.use(kept) as thing:
+            _time(thing.keep, keeps)
+        _time(partial(_write, synced, files), writes)
+        _time(partial(make_durable, synced), syncs)
     return run.make_row(keeps, rounds, Cost(sum(keeps.latencies_ns))) | {
         "kept_files": files,
         "write_p50_ms": writes.percentile_ms(0.50),
@@ -52,7 +52,7 @@ def _write(thing: Path, files: int) -> None:
     for number in range(files):
         folder = thing / str(number // FILES_PER_FOLDER)
         if number % FILES_PER_FOLDER == 0:
-            folder.mkdir()
+            folder.mkdir(parents=True)
         (folder / str(number)).write_bytes(CONTENT)
 
 

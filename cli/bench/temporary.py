@@ -50,7 +50,7 @@ async def measure_temp_file(subject: Subject, run: Run) -> list[Row]:
             second = await _measure_block_kinds_alternately(
                 run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)
             )
-            return [first, second, *await asyncio.to_thread(measure_syncs, sync_truck, run)]
+            return [first, second, *await asyncio.to_thread(measure_syncs, sync_truck, root, run)]
     except garbagetruck.GarbageTruckError as error:
         raise BenchError(f"a block failed: {error}") from error
 

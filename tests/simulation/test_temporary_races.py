@@ -130,6 +130,7 @@ def test_i15_without_its_bucket_only_a_kept_object_is_permanent(outcome_of, monk
     async def job(running):
         async with running.block("uploads/1", ["uploads/1"], keep=True) as lease:
             running.write("uploads/1", lease)
+        monkeypatch.setattr(PlacedHandler, "observe", observe)
         async with running.truck.use(f"{BUCKET}/uploads/1"):
             try:
                 async with running.truck.use(f"{BUCKET}/previews/1"):
@@ -137,5 +138,4 @@ def test_i15_without_its_bucket_only_a_kept_object_is_permanent(outcome_of, monk
             except Unavailable:
                 return "refused"
 
-    monkeypatch.setattr(PlacedHandler, "observe", observe)
     assert outcome_of(job) == "refused"

@@ -79,13 +79,13 @@ def test_bad_argument_is_named(node):
 def test_i16_new_things_follow_a_root_that_was_copied(tmp_path, monkeypatch):
     (old := tmp_path / "old/root").mkdir(parents=True)
     new, handlers = tmp_path / "new/root", f'[handlers.work]\nkind = "file"\nroots = ["{old}"]\ndefault_root = true\n'
-    with node_of(tmp_path, monkeypatch, handlers) as truck:
+    with node_of(tmp_path, monkeypatch, f'{handlers}trash = "0s"') as truck:
         for folder in (None, old):
             with temp_file(folder) as file:
                 assert file.path.parent == old
             goes(file)
         until(lambda: not truck.cleanups.accept_stores("work")[0].changed)
-    shutil.copytree(old, new, symlinks=True)
+    shutil.copytree(old, new)
     for each in tmp_path.rglob("*.toml"):
         each.write_text(each.read_text().replace(str(old), str(new)))
     with node_of(tmp_path, monkeypatch, is_new=False) as truck:
