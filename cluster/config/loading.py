@@ -41,6 +41,7 @@ from garbagetruck.cluster.handlers.settings import (
 from garbagetruck.cluster.secret import Secret
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
+STORAGE_PREFIX = "GARBAGETRUCK_STORAGE_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_", "GARBAGETRUCK_INSECURE_PLAINTEXT")
 """The prefixes of the client's environment variables, which must not be reported as misspelled node settings."""
 PROTECTING_KEYS = ("cluster.initial_grace_min", "storage.dsn", "storage.folder", "storage.cleanups_pause_after")
@@ -52,7 +53,9 @@ SET_THE_VARIABLE_IN_POD = "add it to the container's `env`, with `valueFrom.secr
 
 The check of whether a node could restart recognizes that error by this text, so no other error may use it.
 """
-_ONLY_FOR_A_BACKUP = ("password_file", "archive_", "snapshot")
+_SERVICE_LINK = re.compile(r"_(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT\w*))$")
+"""The endings of the variables that Kubernetes gives a pod for each Service, whose name may begin like ours."""
+_ONLY_FOR_A_BACKUP = ("password_file", "schema", "migrate", "archive_", "snapshot")
 """The beginnings of the storage's settings which show that the operator expects a backup."""
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
@@ -306,14 +309,27 @@ def _check_unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping
 def _check_misspelled_variables(
     environment: Mapping[str, str], given: Collection[str], known: Mapping[str, Leaf]
 ) -> Iterator[Problem]:
-    """Yield a problem for each of `PROTECTING_KEYS` that is not given, while a variable has almost its name."""
-    variables = {leaf.variable for leaf in known.values()}
-    unknown = [each for each in environment if each.startswith(VARIABLE_PREFIX) and each not in variables]
-    names = [each.removeprefix(VARIABLE_PREFIX) for each in unknown]  # the prefix would make all names look alike
-    for leaf in (known[key] for key in PROTECTING_KEYS if key not in given):
-        for name in difflib.get_close_matches(leaf.variable.removeprefix(VARIABLE_PREFIX), names, cutoff=0.85):
-            problem = f"it is not set, and the variable {VARIABLE_PREFIX}{name} is not a setting"
-            yield Problem(leaf.key, problem, f"did you mean {leaf.variable}?")
+    """Yield a problem for each variable that seems to be meant for one of `PROTECTING_KEYS`, which is not given."""
+    keys = {leaf.variable: key for key, leaf in known.items()}
+    has_storage = not {"storage.kind", "storage.dsn", "storage.folder"}.isdisjoint(given)
+    for variable, meant in _find_unknown_variables(environment, known):
+        problem = f"it is not set, and the variable {variable} is not a setting"
+        if meant and keys[meant] in PROTECTING_KEYS and keys[meant] not in given:
+            yield Problem(keys[meant], problem, f"did you mean {meant}?")
+        elif variable.startswith(STORAGE_PREFIX) and not has_storage:
+            yield Problem("storage", problem, f"for a backup, set {STORAGE_PREFIX}DSN or {STORAGE_PREFIX}FOLDER")
+
+
+def _find_unknown_variables(
+    environment: Mapping[str, str], known: Mapping[str, Leaf]
+) -> Iterator[tuple[str, str | None]]:
+    """Yield each variable that looks like a node's setting but is none, with the most similar one that is."""
+    variables = [leaf.variable for leaf in known.values()]
+    for variable in sorted(environment):
+        is_for_others = variable.startswith(CLIENT_VARIABLES) or _SERVICE_LINK.search(variable)
+        if variable.startswith(VARIABLE_PREFIX) and variable not in variables and not is_for_others:
+            suggestions = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)
+            yield variable, suggestions[0] if suggestions else None
 
 
 def _choose_storage_kind(given: dict[str, object], problems: list[Problem]) -> None:
@@ -479,16 +495,13 @@ def _find_variable_warnings(
 
     An unknown variable is not an error, because platforms inject variables of their own.
     """
-    variables = [leaf.variable for leaf in known.values()]
     for variable in sorted(environment):
         if variable.lower() in ("http_proxy", "https_proxy") and environment[variable]:
             for kind in store_kinds:
                 yield f"the variable {variable} is ignored by `{kind}` handlers, which connect directly to their store"
-        if not variable.startswith(VARIABLE_PREFIX) or variable.startswith(CLIENT_VARIABLES) or variable in variables:
-            continue
-        suggestions = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)
-        if suggestions:
-            yield f"the variable {variable} is not a setting; did you mean {suggestions[0]}?"
+    for variable, meant in _find_unknown_variables(environment, known):
+        if meant:
+            yield f"the variable {variable} is not a setting; did you mean {meant}?"
 
 
 def _find_secret_warnings(value: object, environment: Mapping[str, str]) -> Iterator[str]:

@@ -87,6 +87,10 @@ def test_i21_a_setting_whose_lack_of_effect_does_harm_is_refused(tmp_path, text,
     [
         ("STORAGE_DNS", "storage.dsn"),
         ("STORAGE_FOLDR", "storage.folder"),
+        ("STORAGE_URL", "storage.dsn"),
+        ("STORAGE_DSN_FILE", "storage.dsn"),
+        ("STORAGE_DIRECTORY", "storage"),
+        ("INITIAL_GRACE_MIN", "cluster.initial_grace_min"),
         ("CLUSTER_INITIAL_GRACE", "cluster.initial_grace_min"),
     ],
 )
