@@ -24,7 +24,7 @@ PLAIN_PORT = 7101
 
 _PROMETHEUS_JOB = """\
 # Made by `garbagetruck init`. Copy monitor.token and tls/api-ca.pem to the paths below, where only Prometheus should
-# read the token. Name a copy of this file under `scrape_config_files` in Prometheus's own configuration.
+# read the token. Then add this job to the `scrape_configs` of Prometheus's own configuration.
 scrape_configs:
   - job_name: garbagetruck/{cluster_id}
     scrape_interval: 15s
