@@ -38,6 +38,9 @@ TRIED_BY = {
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
     ("If you lease `avatars/7.jpg`",): "i1_destination_that_a_lease_would_clean_is_refused",
+    ("A block or command with",): (
+        "i21_failed_job_loses_only_the_file_that_it_made i21_killed_command_spares_the_old_files_of_a_worker"
+    ),
     ("The promises in this", "They also hold when", "They even hold if"): (
         "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
         " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
@@ -52,14 +55,17 @@ TRIED_BY = {
         " i18_silent_holder_keeps_its_lease_for_an_hour i18_silence_loses_nothing"
         " i18_cut_off_command_keeps_its_file"
     ),
-    ("A running program",): "i15_files_survive_outage_of_two_ttls i15_open_block_resumes_after_long_restore",
+    ("All these also survive",): (
+        "i15_files_survive_outage_of_two_ttls i15_open_block_resumes_after_long_restore"
+        " i21_default_session_keeps_the_result_after_an_outage i21_long_outage_spares_the_command_and_its_result"
+    ),
     ("If the cluster is running", "If the program reconnects", "The cluster allows this"): (
         "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
     ),
     ("On a local Linux", "A locked file is"): (
         "i18_run_locks_its_folder i18_lock_of_another_user_in_a_container_counts i18_lock_outlasts_the_lease"
     ),
-    ("There is no extra", "In these two cases", "Time during which the"): (
+    ("There is no extra", "Its files are safe", "Time during which the"): (
         "exit_and_session_without_a_stream_expire_at_their_ttl i7_i8_cluster_time_stops_in_an_outage"
         " i15_files_survive_certificate_expiry"
     ),
@@ -71,6 +77,7 @@ TRIED_BY = {
         "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
         " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
     ),
+    ("`keep()` and `hand_over` return",): "i21_file_survives_a_power_cut i21_tree_survives_a_power_cut",
     ("No other lease can", "A permanent file also"): (
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
@@ -120,11 +127,6 @@ TRIED_BY = {
     ("Remember that a lease",): "a_retry_joins_the_readers_of_a_kept_resource",
     ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
     ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
-    ("In a service, open",): "i15_resume_lets_command_outlast_outage",
-    ("Without that option", "Your `with` blocks then"): (
-        "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec"
-    ),
-    ("If you do not",): "i1_i7_rounding_keeps_full_grace_after_brake",
     (
         "Check whether a delayed",
         "The answer depends on",
@@ -151,6 +153,7 @@ TRIED_BY = {
     ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
     ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
         "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
+        " i21_link_into_a_temporary_thing_is_not_kept"
     ),
     ("If you make a folder",): "i14_kept_folder_keeps_its_empty_folders",
     ("With the lower-level API", "Making that name permanent"): "name_kept_without_a_cleanup_protects_no_target",
@@ -159,8 +162,11 @@ TRIED_BY = {
     ),
     ("The restored cluster therefore",): "i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted",
     ("A file that was", "That file stays, unless"): "i4_new_things_pass_those_in_doubt",
-    ("A deletion is final",): "i1_retry_after_a_failover_spares_a_restored_file",
-    ("The command `garbagetruck cleanup", "The cluster also empties"): (
+    ("A deleted file stays",): (
+        "i21_a_root_has_a_trash_with_a_floor_by_default i1_retry_after_a_failover_spares_a_restored_file"
+    ),
+    ("Objects and rows come",): "i21_no_page_or_example_recommends_the_fence_that_destroys_versions",
+    ("The cluster empties the",): (
         "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"
     ),
     ("Files, S3 objects, database", "For example, deleting a"): (
