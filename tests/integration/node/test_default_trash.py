@@ -75,6 +75,8 @@ async def throw_away_long_ago(root, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("garbagetruck.cluster.handlers.file.removal.wall_ms", lambda: 1)
         patch.setattr(purging.RunningClock, "now_ms", lambda *_: 1)
+        # The handler that fills the trash has no cluster, and so knows no pause.
+        patch.setattr(handler.FileHandler, "_run_purge_loop", lambda *_: asyncio.sleep(0))
         await throw_away(root, "due")
 
 
