@@ -15,7 +15,6 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
-from garbagetruck.base.tickets import format_ticket_as_name_warning, has_ticket, resembles_ticket
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -173,7 +172,6 @@ def acquire(
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
     lease_options = invocation.build_acquire_options(ttl)
-    _refuse_ticket_as_name([resource, *(more or ())])
     if more:
         _acquire_existing_resources(invocation, [resource, *more], **lease_options)
         return
@@ -184,15 +182,6 @@ def acquire(
 
     fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
     print_record(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
-
-
-def _refuse_ticket_as_name(names: Sequence[str]) -> None:
-    """Refuse a name that contains a ticket. A name that is only as long as one may be meant, and gets a warning."""
-    mistake = format_ticket_as_name_warning('run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup')
-    if any(map(has_ticket, names)):
-        fail(mistake, Exit.USAGE)
-    if any(map(resembles_ticket, names)):
-        print_note(f"Warning: {mistake}")
 
 
 def _acquire_existing_resources(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
@@ -540,7 +529,6 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
             "keep_resource": keep_resource,
         }
         raise typer.Exit(_exec_with_ticket(invocation, resource, argv, ttl, **options))
-    _refuse_ticket_as_name([resource])
     if ttl is None:
         context.fail("Missing option '--ttl'." if resource.strip() else "RESOURCE is empty; give a name or a ticket.")
     lease_options = invocation.build_acquire_options(ttl)

@@ -17,8 +17,6 @@ from itertools import batched
 from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
-from garbagetruck.base.roots import TICKET_PREFIX
-from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
 from garbagetruck.client.calls.syncing import sync_leased_files
@@ -676,8 +674,6 @@ class HeldLeases:
 
     def _track(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
         """Start tracking a newly acquired lease, and log any warnings that the cluster's response calls for."""
-        if TICKET_PREFIX in message.resource and resembles_ticket(message.resource):
-            logger.warning("%s", format_ticket_as_name_warning("write `with garbagetruck.use(ticket)`"))
         if message.similar_resource:
             logger.warning("%s and existing=True", format_similar_name_warning(lease))
         if message.kept:

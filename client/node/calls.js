@@ -12,16 +12,13 @@ const { holderHost, userName } = require("./host");
 const { isUnanswered } = require("./outage");
 const { Postponed } = require("./postponed");
 const { shared } = require("./sharing");
-const { quotedInAscii, resemblesTicket } = require("./text");
+const { quotedInAscii } = require("./text");
 
 const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
 const GRACE_WARNINGS_MAX = 128;
 const NOT_ENDED_YET = "a ticket could not be ended yet, and may stay open until it expires";
-const TICKET_AS_NAME =
-  "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows the " +
-  "ticket to everybody who may list leases; to protect the file, call use(ticket, body)";
 
 const waiting = [];
 const graceWarnings = new Set();
@@ -105,7 +102,6 @@ async function acquire(request, timeoutMs) {
 
 function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups, keepsOnSuccess }) {
   const name = JSON.stringify(resource);
-  if (resemblesTicket(resource)) warn(TICKET_AS_NAME);
   if (similarResource) {
     const [made, similar] = [resource, similarResource].map(quotedInAscii);
     warn(`the lease made a new resource ${made} and does not protect ${similar}`);

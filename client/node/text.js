@@ -3,10 +3,6 @@
 
 const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
 const TICKET = /(gtt_[\w-]{4})[\w-]{20,}/g; // what stays is a part of its checksum
-const LIKE_A_TICKET = /gtt_[\w-]{5}[JZp5]bEE|^gtt_[\w-]{40,}$/; // as in garbagetruck/base/tickets.py
-
-/** Whether a resource's name contains a ticket, or its beginning. A name such as `gtt_orders` does not. */
-const resemblesTicket = (name) => LIKE_A_TICKET.test(name.trim());
 
 function escape(character) {
   if (character === "\n") return "\\n";
@@ -30,4 +26,4 @@ function emitWarning(text, error) {
   process.emitWarning(escaped(text), { type: "GarbageTruckWarning", detail });
 }
 
-module.exports = { UNPRINTABLE, emitWarning, escaped, quotedInAscii, resemblesTicket };
+module.exports = { UNPRINTABLE, emitWarning, escaped, quotedInAscii };

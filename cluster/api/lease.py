@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import (
     access,
@@ -78,6 +79,10 @@ UNNOTICED_GRACE_MS = 2_000
 
 A program that requests an even shorter grace wants an immediate deletion, and a delay this short is close enough.
 """
+TICKET_AS_NAME = (
+    "contains a ticket, and a lease on that name does not protect the ticket's file;"
+    ' call `use(ticket)`, or run `garbagetruck lease exec "$TICKET" -- COMMAND` without --cleanup'
+)
 USE_SESSION = "use a session of this holder"
 
 _CheckedItem = tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]
@@ -573,6 +578,8 @@ def _authorize_cleanups(call: Call, request: AnyAcquireRequest) -> list[CleanupS
 
 def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id: str) -> AcquireLease:
     """Validate and authorize an acquire, and return its `AcquireLease` operation."""
+    if has_ticket(request.resource):
+        raise errors.invalid("resource", TICKET_AS_NAME)
     rights = call.rights
     generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):

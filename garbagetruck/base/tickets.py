@@ -16,17 +16,11 @@ FORMAT: a ticket is `TICKET_PREFIX` followed by base64. The encoded data starts 
 msgpack header of a 6-element list, whose first element is a 16-byte secret.
 """
 _WORD = re.compile(rf"{TICKET_PREFIX}[\w-]+", re.ASCII)
-_LONG_WORD = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}", re.ASCII)
 
 
 def has_ticket(text: str) -> bool:
     """Return True if the text contains a ticket, or its first 13 characters. `gtt_orders`, for example, does not."""
     return bool(_BEGINNING.search(text))
-
-
-def resembles_ticket(text: str) -> bool:
-    """Return True if the text contains a ticket, or has the prefix and length of a ticket whose start was corrupted."""
-    return has_ticket(text) or bool(_LONG_WORD.fullmatch(text.strip()))
 
 
 def with_tickets_hidden(text: str) -> str:
@@ -36,11 +30,3 @@ def with_tickets_hidden(text: str) -> str:
     still works.
     """
     return _WORD.sub(lambda word: without_tickets(word[0]) if has_ticket(word[0]) else word[0], text)
-
-
-def format_ticket_as_name_warning(remedy: str) -> str:
-    """Return the warning for a lease whose resource name looks like a ticket. It omits the name, which is a secret."""
-    return (
-        "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows"
-        f" the ticket to everybody who may list leases; to protect the file, {remedy}"
-    )

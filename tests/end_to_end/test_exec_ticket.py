@@ -10,15 +10,15 @@ import garbagetruck
 from garbagetruck.base import in_use
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cli.exits import Exit
+from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.testing import Cluster
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
-from tests.programs import program
 from tests.support.waiting import until
 
 long = pytest.mark.long
 JOB = 'echo $$ > new; mv new pid; until [ -e go ]; do sleep 0.05; done; cat "$GARBAGETRUCK_PATH"'
-WARNING = "does not protect the ticket's file"
+REFUSAL = "does not protect the ticket's file"
 
 
 @pytest.fixture(scope="module")
@@ -248,32 +248,16 @@ def test_name_that_begins_like_a_ticket_stays_a_name(upload):
 
 
 @long
-def test_ticket_as_a_name_is_warned_of(upload, truck, caplog):
+def test_i21_ticket_as_a_name_is_refused(upload, truck):
     code, _, err = upload.run("--ttl=1m", "--cleanup=file:path=other", script="true")
-    assert (code, err.count(WARNING)) == (Exit.USAGE, 1)
+    assert (code, err.count(REFUSAL)) == (Exit.REFUSED, 1)
     for flags in ("", "--existing", "--existing other"):
-        _, err = upload.cli(f"lease acquire --ttl 1s {flags}", upload.ticket, exits=Exit.USAGE)
-        assert err.count(WARNING) == 1
-        assert upload.ticket not in err
-    caplog.clear()
-    with truck.session() as session, session.lease(upload.ticket):
+        out, err = upload.cli(f"lease acquire --ttl 1s {flags}", upload.ticket, exits=None)
+        assert err.count(REFUSAL) == 1
+        assert upload.ticket not in out + err
+    with pytest.raises(InvalidArgument, match=REFUSAL) as refused:
         truck.acquire(upload.ticket, ttl=1)
-    until(lambda: caplog.text.count(WARNING) == 2)
-    assert upload.ticket not in caplog.text
-
-
-@long
-def test_node_warns_of_a_ticket_as_a_name(upload, cluster, node_project):
-    script = """
-        require("garbagetruck-cluster").connect().then(async (truck) => {
-          await truck.acquire(process.argv[1], { ttlMs: 1000 });
-          await truck.close();
-        });
-    """
-    argv = [program("node"), "-e", script, upload.ticket]
-    ran = subprocess.run(argv, cwd=node_project, env=environment(cluster), capture_output=True, text=True, check=True)
-    assert WARNING in ran.stderr
-    assert upload.ticket not in ran.stderr
+    assert upload.ticket not in str(refused.value)
 
 
 @long
