@@ -3,8 +3,10 @@
 Invariants (I21):
 - A target that exists and that no resource tracks is kept before the acquire is proposed. So nothing depends on how the
   job ends, and the other targets are still cleaned if it fails.
+- So is a target that its handler would never delete, such as a link, in case a later setting allows that.
 - A tracked target stays temporary. It may be what an earlier attempt of the same job has left.
 - If it is not known whether a target exists, the acquire is refused (I17).
+- A keep stands even if the acquire is then refused (I11).
 """
 
 import asyncio
@@ -86,12 +88,13 @@ async def _exists(call: Call, resource: str, cleanup: CleanupSpec) -> bool:
 
 
 def _read_worker_answer(answer: worker_pb2.TaskAnswer) -> bool:
-    """Return True if a worker has found the target. A worker that wants it to stay must have found it."""
+    """Return True if a worker has found the target, wants it kept, or would never delete it. "Not yet" says nothing."""
     if answer.outcome == worker_pb2.TASK_OUTCOME_OBSERVED:
         return bool(answer.identity)
-    if answer.outcome in (worker_pb2.TASK_OUTCOME_KEEP, worker_pb2.TASK_OUTCOME_NOT_YET):
+    is_refused_for_good = answer.outcome == worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY
+    if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP or (is_refused_for_good and answer.of_target):
         return True
-    if answer.outcome == worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY or answer.of_target:
+    if is_refused_for_good or answer.of_target:
         raise TargetUnobservable(answer.reason)
     raise StoreUnavailable(answer.reason)
 

@@ -185,7 +185,7 @@ class RegistryResolver(CleanupResolver):
     @override
     async def is_target_there(self, cleanup: CleanupSpec) -> bool:
         handler = self._get_enabled_handler(cleanup.handler)
-        return await ask_handler(handler, dict(cleanup.parameters), asks_application=bool(self.who_is_asked(cleanup)))
+        return await ask_handler(handler, dict(cleanup.parameters))
 
     @override
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:

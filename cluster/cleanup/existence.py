@@ -33,28 +33,26 @@ class Stub(Protocol):
     def has_target(self, parameters: Mapping[str, str]) -> bool: ...
 
 
-async def ask_handler(handler: Handler, parameters: Mapping[str, str], *, asks_application: bool) -> bool:
+async def ask_handler(handler: Handler, parameters: Mapping[str, str]) -> bool:
     """Return True if the target exists. Raises `TargetUnobservable` or `StoreUnavailable`.
 
-    If the handler `asks_application`, a postponement is that application's wish, and so is about something that exists.
+    A target that the handler would never delete, such as a link, counts as one that exists.
     """
     if isinstance(handler, Stub):
         return handler.has_target(parameters)
     try:
-        found = await observe_one(handler, ObserveCall(parameters=parameters, witness=None))
+        found = await observe_one(handler, ObserveCall(parameters=parameters, witness=None, asks_only_existence=True))
     except Keep, Locked, Retained:
         return True
-    except NotYet as error:
-        if asks_application:
-            return True
-        raise StoreUnavailable(str(error)) from error
     except InvalidParametersError as error:
         raise TargetUnobservable(str(error)) from error
     except ObservationError as error:
+        if error.of_target and not error.retryable:
+            return True
         if error.of_target or not error.retryable:
             raise TargetUnobservable(str(error)) from error
         raise StoreUnavailable(str(error)) from error
-    except WrongStore as error:
+    except (NotYet, WrongStore) as error:
         raise StoreUnavailable(str(error)) from error
     except Exception as error:  # A plug-in may raise anything, and its message may have a secret.
         raise StoreUnavailable(f"it raised {type(error).__name__}") from error

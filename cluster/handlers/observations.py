@@ -6,6 +6,7 @@ takes only the parameters, and returns a string. This module translates between 
 - A handler that implements only `observe` is given the parameters, and nothing else of the call. So is every plug-in.
 - If a plug-in wraps or subclasses a built-in handler, the call's witness reaches that handler through a context
   variable. So a file that is still in use stays (I18). If the plug-in loses that context, locks are still checked.
+  `asks_only_existence` travels in the same way.
 - The string that a built-in handler's `observe` returns carries the whole observation. A plug-in that returns this
   string unchanged therefore loses nothing, such as the need for an embargo (I14).
 """
@@ -23,6 +24,7 @@ from garbagetruck.cluster.handlers.witnesses import Witness
 _ONLY_LOCKS = Witness(quiet_ms=0)
 _current_witness: ContextVar[Witness | None] = ContextVar("witness", default=_ONLY_LOCKS)
 """The witness of the call that `Handler.observe` is answering. asyncio copies it to the plug-in's loop and tasks."""
+_asks_only_existence: ContextVar[bool] = ContextVar("asks_only_existence", default=False)
 
 
 def _is_unknown() -> bool:
@@ -40,6 +42,8 @@ class ObserveCall(msgspec.Struct, frozen=True, kw_only=True):
     """True if the target is being erased, so that the `CleanupCall` will be final too (I20)."""
     has_existed: Callable[[], bool] = _is_unknown
     """Returns True if the cluster knows that an erased target was there at some time. It may be slow."""
+    asks_only_existence: bool = False
+    """True if no cleanup follows, so that the handler does not ask its application whether the target must stay."""
 
 
 class Observation(msgspec.Struct, frozen=True):
@@ -99,7 +103,10 @@ class InspectingHandler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        observation = await self.inspect_target(ObserveCall(parameters=parameters, witness=_current_witness.get()))
+        call = ObserveCall(
+            parameters=parameters, witness=_current_witness.get(), asks_only_existence=_asks_only_existence.get()
+        )
+        observation = await self.inspect_target(call)
         return observation.to_text()
 
 
@@ -110,11 +117,8 @@ async def observe_one(handler: Handler, call: ObserveCall) -> object:
     """
     if isinstance(handler, InspectingHandler):
         return await handler.inspect_target(call)
-    token = _current_witness.set(call.witness)
-    try:
+    with _current_witness.set(call.witness), _asks_only_existence.set(call.asks_only_existence):
         result: object = await handler.observe(call.parameters)
-    finally:
-        _current_witness.reset(token)
     match result:
         case _ObservationAsText():
             return result.observation

@@ -160,7 +160,8 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
         identity = NOT_OBSERVED
         if statement.queries:
             assert self._connections is not None, "the handler must be started first"
-            work = partial(queries.observe_target, statement, statement.normalize_values(call.parameters))
+            observe = queries.observe_rows if call.asks_only_existence else queries.observe_target
+            work = partial(observe, statement, statement.normalize_values(call.parameters))
             identity = await run_transaction_with_retries(self._connections, statement, work)
         return Observation(identity, row_batches_max=statement.batches_max)
 

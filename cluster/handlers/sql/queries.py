@@ -41,6 +41,11 @@ async def observe_target(statement: Statement, values: Mapping[str, str], transa
     return await read_identity(transaction, statement, values)
 
 
+async def observe_rows(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
+    """Run only the statement's `observe` query. `keep_if` and `unless` may find a row although the target is absent."""
+    return await read_identity(transaction, statement, values)
+
+
 async def read_identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
     """Run the statement's `observe` query, and return a hash of its rows that does not depend on their order.
 

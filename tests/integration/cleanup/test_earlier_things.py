@@ -112,6 +112,17 @@ async def test_i21_killed_jobs_that_began_together_spare_the_old_files(root, clu
     assert sorted(each.name for each in root.glob("?")) == ["a", "c"]
 
 
+@pytest.mark.parametrize("path", ["link", "link/old.pdf", "folder"])
+async def test_i21_job_is_granted_and_spares_what_its_handler_would_not_delete(cluster, tmp_path, failing_job, path):
+    cluster.handle("flat", kind="file", roots=[tmp_path], trash="0s")
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "folder/old.pdf").write_text("old")
+    (tmp_path / "link").symlink_to("folder")
+    async with failing_job(f"flat:path={path}") as lease:
+        assert lease.kept
+    assert (tmp_path / "link/old.pdf").read_text() == "old"
+
+
 async def test_retry_does_not_keep_what_a_killed_attempt_has_left(root, cluster, truck, failing_job):
     async with truck.session(ttl="30s") as session:
         await session.lease("invoices/1", cleanup="disk:path=1.pdf", keep_resource=True).__aenter__()
@@ -178,17 +189,21 @@ async def test_i21_failed_job_loses_only_the_objects_that_it_made(cluster, plain
 
 
 @pytest.mark.long
-async def test_i21_failed_job_loses_only_the_row_that_it_made(cluster, database, failing_job, tmp_path):
+@pytest.mark.parametrize("question", ["unless", "keep_if"])
+async def test_i21_failed_job_loses_only_the_row_that_it_made(cluster, database, failing_job, tmp_path, question):
+    while_row_3_exists = {question: "SELECT 'running' FROM {schema}.uploads WHERE id = 3"}
     (tmp_path / "dsn").write_text(database.dsn())
     statements = {
-        "seen": database.statement(DELETE, observe=OBSERVE),
+        "seen": database.statement(DELETE, observe=OBSERVE, **while_row_3_exists),
         "blind": database.statement(DELETE, unfenced=True),
     }
     access = {"dsn": {"file": str(tmp_path / "dsn")}, "password_file": str(database.server.password_file)}
     cluster.handle("orders", kind="sql", statements=statements, **access)
     await database.write(1, 0)
-    async with failing_job(["orders,statement=seen:id=1", "orders,statement=seen:id=2"]):
+    await database.write(3, 0)
+    async with failing_job("orders,statement=seen:id=1", "old"), failing_job("orders,statement=seen:id=2", "new"):
         await database.write(2, 0)
+        await database.execute("DELETE FROM uploads WHERE id = 3")
     assert await database.rows() == {1: 0}
     with pytest.raises(InvalidArgument, match="`observe`"):
         await failing_job("orders,statement=blind:id=1", "other").__aenter__()
@@ -200,6 +215,22 @@ async def test_i21_worker_says_what_was_there_before_the_job(truck, failing_job)
     async with worker, failing_job(["drafts:path=old", "drafts:path=new"]):
         drafts["new"] = 2
     assert drafts == {"old": 1}
+
+
+async def test_i21_job_is_granted_what_its_worker_would_not_delete(truck, failing_job):
+    def observe(task):
+        task.failed("it is a link", retry=False, of_target=True)
+
+    async with working(truck, "links", lambda _: True, observe=observe), failing_job("links:path=1") as lease:
+        assert lease.kept
+
+
+async def test_i17_not_yet_of_a_worker_makes_nothing_permanent(truck):
+    request = garbagetruck.LeaseRequest(resource="a", ttl="1h", cleanup="parts:path=1", keeps_on_success=True)
+    async with working(truck, "parts", lambda _: True, observe=lambda task: task.not_yet("its job runs")):
+        (refusal,) = await truck.acquire_many([request])
+    assert isinstance(refusal, Unavailable)
+    assert "its job runs" in str(refusal)
 
 
 async def test_i17_job_is_refused_if_its_worker_cannot_look(truck, failing_job):
