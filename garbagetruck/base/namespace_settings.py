@@ -41,7 +41,10 @@ class Setting:
     bounds: tuple[int, int] | None = None
     """The lowest and the highest value of a count or a duration."""
     default: float | None
-    """What a new namespace has. None means that the setting has no effect until it is set."""
+    """What a new namespace has. None means that the setting has no effect until it is set.
+
+    The grace is the exception: a new namespace gets that of the namespace `default`.
+    """
     flag: str
     help: str
     has_column: bool = False

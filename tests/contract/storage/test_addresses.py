@@ -96,9 +96,11 @@ async def checked(folder, database, **storage):
     return await asyncio.to_thread(CliRunner().invoke, app, ["config", "check", "--config", str(config)])
 
 
-async def is_named_everywhere(folder, database, dsn, told):
+async def is_named_everywhere(folder, database, dsn, told, key="storage"):
     result = await checked(folder, database, dsn=dsn)
-    assert (result.exit_code, "Error: storage: " in result.stderr, told in result.stderr) == (1, True, True)
+    assert (result.exit_code, f"Error: {key}: " in result.stderr, told in result.stderr) == (1, True, True), (
+        result.stderr
+    )
     (problem,) = await problems_of(database, database.statement(FENCED), dsn=dsn)
     assert told in problem
     async with database.handler(database.statement(FENCED), dsn=dsn) as handler:
@@ -304,9 +306,16 @@ def test_what_a_console_prints_around_the_address_is_named(dsn, told):
         Address(dsn)
 
 
-@pytest.mark.parametrize("query", ["gssencmode=require", "channel_binding=require", "conect_timeout=5"])
-async def test_error_names_unsupported_parameter(database, tmp_path, query):
-    await is_named_everywhere(tmp_path, database, f"{database.dsn()}&{query}", query.partition("=")[0])
+@pytest.mark.parametrize(
+    ("query", "key"),
+    [
+        ("gssencmode=require", "storage.dsn"),
+        ("channel_binding=require", "storage.dsn"),
+        ("conect_timeout=5", "storage"),
+    ],
+)
+async def test_error_names_unsupported_parameter(database, tmp_path, query, key):
+    await is_named_everywhere(tmp_path, database, f"{database.dsn()}&{query}", query.partition("=")[0], key)
 
 
 @both

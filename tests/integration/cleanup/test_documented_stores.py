@@ -5,8 +5,9 @@ from typing import Any
 
 from garbagetruck.cluster.config.tables import LIMITS
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
+from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
 from garbagetruck.cluster.handlers.s3 import create_handler
+from garbagetruck.cluster.handlers.s3.remains import VERSIONS_REMAIN
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
@@ -59,5 +60,6 @@ async def test_s3_example_cleans_below_its_prefix(versioned: Bucket) -> None:
     await versioned.write("job-7/1")
     shown["buckets"] = {versioned.name: shown["buckets"]["uploads"]}
     handler = create_handler({**shown, "endpoint_url": versioned.url, "credentials": CREDENTIALS}, "blobs")
-    assert await cleaned(handler, {"key": "tmp/42.jpg"}, token=100) == CleanupResult.done(removed_bytes=8)
+    result = await cleaned(handler, {"key": "tmp/42.jpg"}, token=100)
+    assert (result.verdict, result.error) == (Verdict.DONE, VERSIONS_REMAIN), "the example leaves a way to undo"
     assert await versioned.keys() == {"job-7/1"}

@@ -78,12 +78,12 @@ async def test_i10_database_outage_delays_no_call(cluster: Kept, trouble: str) -
 
 async def test_i10_unusable_dsn_shows_in_status(cluster, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.backup.archiving.service.LAG_WARNING_S", 0.1)
-    cluster.configure(dsn=f"{cluster.server.dsn}&gssencmode=require")
+    cluster.configure(dsn=f"{cluster.server.dsn}&conect_timeout=5")  # only the server can refuse this
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await acquire_some(truck, "a", 1)
-        await eventually(lambda: "gssencmode" in node.storage.format_lag_warning())
+        await eventually(lambda: "conect_timeout" in node.storage.format_lag_warning())
         line = ["status", "-o", "json", "--timeout", "30s", "--endpoints", cluster.place.api]
-        assert "gssencmode that is not supported" in (await asyncio.to_thread(CliRunner().invoke, app, line)).output
+        assert "conect_timeout" in (await asyncio.to_thread(CliRunner().invoke, app, line)).output
 
 
 async def test_on_demand_snapshot_is_listed_and_verified(cluster: Kept) -> None:

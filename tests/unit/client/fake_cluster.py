@@ -56,7 +56,10 @@ class Node:
     address: str = ""
     calls: list[tuple[str, Any]] = field(default_factory=list)
     script: dict[str, list[Answer]] = field(
-        default_factory=lambda: {"ListMembers": [cluster_pb2.ListMembersResponse()]}
+        default_factory=lambda: {
+            "ListMembers": [cluster_pb2.ListMembersResponse()],
+            "GetLease": [lease_pb2.GetLeaseResponse(knows_files=True)],  # so a keep has nothing to sync
+        }
     )
     trailing: tuple[tuple[str, str], ...] = ()
     server: grpc.aio.Server | None = None

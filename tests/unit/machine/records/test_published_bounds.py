@@ -46,6 +46,8 @@ def test_a_settings_bounds_and_default_are_published(setting: Setting) -> None:
     remedy = f"say so in the comment on {setting.field} in namespace.proto"
     if setting.default is None:
         assert "absent by default" in told, remedy
+    elif setting.name == "cleanup.grace_ms_min":
+        assert "A new namespace begins with that of `default`." in told, remedy
     else:
         assert re.search(rf"Default {setting.default:,}( \([^)]+\))?\.", told), remedy
     if setting.section == "limits":
