@@ -27,6 +27,7 @@ ROOT = 0
 OWN_USER_ONLY = (
     "this node enforces no grants, so it serves only its own user and root; call as that user, or have the operator"
     " enforce grants (`garbagetruck docs security`), or set access.insecure = true to let every user do everything"
+    " (for `up`: GARBAGETRUCK_ACCESS_INSECURE=true)"
 )
 
 # From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
