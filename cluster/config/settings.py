@@ -541,3 +541,8 @@ class NodeSettings:
             "api_tls.certificates_listen": tls.certificates_listen,
         }
         return {key: address for key, address in named.items() if address is not None}
+
+    @property
+    def is_loopback_only(self) -> bool:
+        """True if no other machine can reach the gRPC API."""
+        return all(each.is_loopback for each in self.client_listeners.values())

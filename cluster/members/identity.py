@@ -214,10 +214,10 @@ class DataFolder:
         mark = self.path / _OPEN_API
         if loopback_only and path_exists(mark):
             raise IdentityError(
-                "the API would listen on loopback only, but other machines could reach it before."
-                " Their leases would run"
-                " out, and their resources would be deleted. Set api_tls.listen or node.api as before; after a `helm"
-                f" rollback`, go to a later revision. If no holder needs this node from outside, delete {mark}"
+                "the API would listen on loopback only, but other machines could reach it before. Their leases would"
+                " run out, and their resources would be deleted. Set api_tls.listen or node.api as before, and enforce"
+                " grants or set access.insecure = true; after a `helm rollback`, go to a later revision. If no holder"
+                f" needs this node from outside, delete {mark}"
             )
 
     def record_served_users(self, *, own_user_only: bool, has_run: bool, now_ms: int) -> int:

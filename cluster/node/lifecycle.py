@@ -149,9 +149,7 @@ def serve(
                     warn_of_reused_roots(settings)
                 _log.info("initialized", data_dir=str(folder.path))
                 return EXIT_DONE
-            folder.record_api_exposure(
-                loopback_only=all(each.is_loopback for each in settings.client_listeners.values())
-            )
+            folder.record_api_exposure(loopback_only=settings.is_loopback_only)
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
                 runner.run(_run_node(loaded, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:

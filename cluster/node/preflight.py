@@ -46,6 +46,7 @@ from garbagetruck.cluster.handlers.file.roots import find_mount_warning
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
+from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.incarnations import check_incarnation
 from garbagetruck.cluster.node.ineffective import find_ineffective_grants, list_ineffective_settings
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
@@ -95,6 +96,7 @@ def check_configuration(
     return [
         *problems,
         *check_incarnation(loaded, warn=warn),
+        *_check_api_still_exposed(settings),
         *check_handlers(
             settings.handlers,
             data_dir=settings.node.data_dir,
@@ -130,6 +132,15 @@ def _check_files(settings: NodeSettings) -> Iterator[Problem]:
             postgres_settings(settings.storage).read_password()
         except FileError as error:
             yield Problem("storage.password_file", error.what, error.remedy)
+
+
+def _check_api_still_exposed(settings: NodeSettings) -> Iterator[Problem]:
+    try:
+        DataFolder(settings.node.data_dir).check_api_still_exposed(loopback_only=settings.is_loopback_only)
+    except IdentityError as error:
+        yield Problem("node.api", str(error))
+    except PermissionError:  # Only the node's user may look into its data folder.
+        return
 
 
 def check_authorities_are_separate(of_nodes: Path | None, of_clients: Path | None) -> Iterator[Problem]:

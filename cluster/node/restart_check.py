@@ -167,9 +167,7 @@ class RestartCheck:
         incarnation = find_required_incarnation(self._latest, self._node.core.machine.founded_unix_ms)
         try:
             folder.read_and_check_identity(settings.cluster.id, settings.node.id, incarnation)
-            folder.check_api_still_exposed(
-                loopback_only=all(each.is_loopback for each in settings.client_listeners.values())
-            )
+            folder.check_api_still_exposed(loopback_only=settings.is_loopback_only)
             self._node.world.address_book.load()
         except IdentityError as error:
             yield str(error)

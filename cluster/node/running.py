@@ -242,7 +242,7 @@ class ServerNode(Node):
             access=settings.access.mode,
             **{key: str(address) for key, address in settings.client_listeners.items() if key != "node.api"},
         )
-        if all(each.is_loopback for each in settings.client_listeners.values()):
+        if settings.is_loopback_only:
             _log.info(
                 "loopback_only",
                 note="the API accepts only local connections; for remote ones, set [api_tls] and [access]",

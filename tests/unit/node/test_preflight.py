@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.members.identity import DataFolder
 from garbagetruck.cluster.node import preflight
 from tests.support.configuration import MINIMAL
 
@@ -40,6 +42,16 @@ def test_late_root_and_silent_database_are_no_problem(config, tmp_path):
     path = config(f'{POSTGRES}[handlers.file]\nroots = ["{tmp_path}/late"]')
     assert len(preflight.check_configuration(path, {}, {}, warn=lambda _: None)) == 2
     assert preflight.find_startup_problems(path, {}) == []
+
+
+def test_check_reports_an_open_api_that_would_close(config):
+    path = config("")
+    folder = DataFolder(load_settings(path, {}).settings.node.data_dir)
+    folder.path.mkdir()
+    folder.record_api_exposure(loopback_only=False)
+    (problem,) = preflight.check_configuration(path, {}, {}, warn=lambda _: None)
+    assert problem.key == "node.api"
+    assert "enforce grants or set access.insecure" in problem.problem
 
 
 @pytest.mark.long
