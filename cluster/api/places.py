@@ -367,8 +367,8 @@ def mounted_path_may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
             continue
         for count in range(1, len(names)):
             cleanup = Match(handler, root, "/".join(names[count:])).resolve_cleanup(call)
-            is_known = call.node.machine.classify_targets([cleanup]) != [Standing.UNTRACKED]
-            if is_known or (count > 1 and root.real.endswith("/".join(names[:count]))):
+            is_tracked = call.node.machine.classify_targets([cleanup]) == [Standing.TRACKED]
+            if is_tracked or (count > 1 and root.real.endswith("/".join(names[:count]))):
                 return True
     return False
 

@@ -148,6 +148,18 @@ def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path
             refuses("^NOT_PROTECTED .*mount the whole root", app.use, tmp_path / "data/report")
 
 
+def test_file_on_another_volume_may_have_the_name_of_a_kept_one(mounted, node, folder, tmp_path):
+    name = f"{folder.name}.png"
+    with temp_file() as logo:
+        logo.path.touch()
+        logo.keep_as(node.files / name)
+    (assets := tmp_path / "other/assets").mkdir(parents=True)
+    (assets / name).touch()
+    with mounted(bind(assets, tmp_path / "data"), hide(assets.parent), hide(node.files)) as app:
+        app.use(tmp_path / "data" / name).leave()
+    (node.files / name).unlink()
+
+
 def test_volume_with_a_root_in_it_lies_in_none(mounted, node, tmp_path):
     volume, aside = node.files.parent, tmp_path / "aside"
     with mounted(bind(volume, aside), hide(node.folder), f"mkdir {volume}", f"mount --move {aside} {volume}") as app:
