@@ -45,7 +45,14 @@ from garbagetruck.cluster.handlers.groups import (
     open_call_task_group,
     run_in_two_phases,
 )
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    CleanupCall,
+    CleanupResult,
+    NotYet,
+    ObservationError,
+    Verdict,
+)
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.environment import Bundle, find_ignored_variables
@@ -282,7 +289,8 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         is_size_known = listing.found and listing.is_complete and not listing.uploads
         if is_size_known and self._store.deletion_frees_space(listing.place.bucket):
             return Observation(listing.identity, sum(each.size for each in listing.found))
-        return Observation(listing.identity)
+        # A cleanup deletes only what this listing has, so after an empty one no request can arrive late.
+        return Observation(listing.identity, is_fenced=listing.identity == ABSENT)
 
     async def _explain_failed_observation(
         self, parameters: Mapping[str, str], error: StoreError

@@ -173,13 +173,27 @@ async def test_i21_test_cluster_spares_an_old_file_without_any_set_up(cluster, f
     assert [each.name for each in cluster.root.glob("1.*")] == ["1.pdf"]
 
 
-@pytest.mark.long
-async def test_i21_failed_job_loses_only_the_objects_that_it_made(cluster, plain, failing_job, tmp_path):
+@pytest.fixture
+def blobs(cluster, plain, tmp_path):
     for name, value in CREDENTIALS.items():
         (tmp_path / name).write_text(value)
     credentials = {name: {"file": str(tmp_path / name)} for name in CREDENTIALS}
     access = {"endpoint_url": plain.url, "credentials": credentials}
     cluster.handle("blobs", kind="s3", buckets={plain.name: ["*"]}, fence="none", **access)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("blobs")
+async def test_job_that_wrote_no_object_can_be_retried_at_once(cluster, truck):
+    await truck.release(await truck.acquire("new", ttl="1h", cleanup="blobs:key=new.pdf"))
+    await cluster.advance_async("5m")
+    assert [each async for each in truck.resources.list()] == []
+    await truck.acquire("new", ttl="1h", cleanup="blobs:key=new.pdf")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("blobs")
+async def test_i21_failed_job_loses_only_the_objects_that_it_made(plain, failing_job):
     await plain.write("old.pdf")
     await plain.write("old/1")
     async with failing_job(["blobs:key=old.pdf", "blobs:prefix=old/", "blobs:key=new.pdf", "blobs:prefix=new/"]):
