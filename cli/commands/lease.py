@@ -326,13 +326,7 @@ def release(
     if on_behalf is None and (holder or reason):
         on_behalf = True
     if holder:
-        released = run_with_client(
-            invocation, lambda truck: truck.release_holder(holder, on_behalf=bool(on_behalf), reason=reason)
-        )
-        fields = {"holder": holder, "released": released}
-        print_result(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
-        if released and on_behalf:
-            _warn_about_release_on_behalf(invocation)
+        _release_holder(invocation, holder, on_behalf=bool(on_behalf), reason=reason)
         return
     ids = lease_ids or []
 
@@ -360,6 +354,16 @@ def release(
     refused = {lease_id: error for lease_id, error in results if error is not None}
     done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
     _print_lease_results(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
+
+
+def _release_holder(invocation: Invocation, holder: str, *, on_behalf: bool, reason: str) -> None:
+    released = run_with_client(
+        invocation, lambda truck: truck.release_holder(holder, on_behalf=on_behalf, reason=reason)
+    )
+    fields = {"holder": holder, "released": released}
+    print_result(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
+    if released and on_behalf:
+        _warn_about_release_on_behalf(invocation)
 
 
 @contextmanager
