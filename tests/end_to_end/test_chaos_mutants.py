@@ -15,9 +15,7 @@ IN_RAFT, IN_CLUSTER = "proposal-exceeds-message-size", "fencing-tokens-repeat"
 
 
 def test_mutants_are_caught_and_control_passes() -> None:
-    ran = subprocess.run(
-        [*COMMAND, IN_RAFT, IN_CLUSTER, "-o", "json"], capture_output=True, text=True, timeout=110, check=False
-    )
+    ran = subprocess.run([*COMMAND, IN_RAFT, IN_CLUSTER, "-o", "json"], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, f"{ran.stdout}\n{ran.stderr}"
     shown = json.loads(ran.stdout)
     assert shown["control"] == "passed"

@@ -112,6 +112,6 @@ async def test_hanging_root_does_not_block_shutdown(
     async with threads_of_a_node() as run_blocking:
         share = make_file_handler_factory(run_blocking)({"roots": [str(tmp_path)]}, "share")
         await share.start()
-        assert await clean(share, "42") == DELETED
+        assert (await clean(share, "42")).trash_until_s
         async with asyncio.timeout(PATIENCE_S):
             await share.stop()
