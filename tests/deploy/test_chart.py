@@ -69,7 +69,7 @@ class Release:
 
 @pytest.mark.parametrize("recorded", [[], ["truck-0"], ["truck-0", "truck-2"], FOUNDERS.split()])
 def test_upgrade_keeps_an_incomplete_founding_open(release, recorded):
-    """Until a pod is ready, the cluster may not exist yet, and would be founded with a grace of two seconds."""
+    """Until a pod is ready, the cluster may not exist yet, and would be founded without `initialGraceMin`."""
     release.helm("install", "--set=found=true")
     if recorded:
         release.record(*recorded)
