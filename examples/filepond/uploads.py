@@ -28,6 +28,7 @@ from rest_framework.views import APIView
 import garbagetruck
 
 PENDING = Path(settings.DJANGO_DRF_FILEPOND_UPLOAD_TMP)
+STORED = Path(settings.DJANGO_DRF_FILEPOND_FILE_STORE_PATH)
 PAUSE_SECONDS_MAX = int(os.environ.get("PAUSE_SECONDS_MAX", str(24 * 60 * 60)))
 """An upload that is not submitted is deleted when it has had no request for this long."""
 SILENCE_SECONDS_MAX = min(60, 3 * PAUSE_SECONDS_MAX)
@@ -88,6 +89,16 @@ def existing_upload(upload_id: str) -> Iterator[None]:
         yield
 
 
+def sync_to_disk(file: Path) -> None:
+    """Make a new file and its name survive a loss of power."""
+    for each in (file, file.parent):
+        descriptor = os.open(each, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
 class ProcessView(views.ProcessView):
     """Begins an upload. It draws the ids in place of the library's view, so that the lease comes before the folder."""
 
@@ -138,6 +149,7 @@ class SubmitView(APIView):
             if not TemporaryUpload.objects.select_for_update().filter(upload_id=upload_id).first():
                 raise NotFound
             stored = store_upload(upload_id, destination_file_path=upload_id)
+            sync_to_disk(STORED / upload_id)
         return Response({"stored": stored.file.name})
 
 
