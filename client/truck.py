@@ -65,7 +65,7 @@ SILENCE_S_MAX = 30.0
 """How long `watch` waits for the next response before it reconnects. A healthy node sends one every 10 seconds."""
 
 
-@hide_attributes("attach", "erasing", "keeps", "leasing", "note_release", "register_anew")
+@hide_attributes("attach", "erasing", "keeps", "leasing", "note_release", "register_anew", "resuming")
 class Truck(Leases, TemporaryCalls, Openable):
     """An asyncio client for one namespace of a cluster. Get one from `connect`.
 

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
 from itertools import batched
-from typing import Any, Literal, overload
-from weakref import WeakValueDictionary
+from typing import Any, Literal, Protocol, overload
+from weakref import WeakSet, WeakValueDictionary
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
@@ -39,6 +39,7 @@ from garbagetruck.client.errors import (
     LeaseEnded,
     LeaseNotFound,
     OutcomeUnknown,
+    Refused,
     Unauthenticated,
     invalid,
 )
@@ -76,6 +77,13 @@ logger = get_client_logger("leases")
 grace_logger = get_client_logger("grace")
 
 
+class ResumingSession(Protocol):
+    """A session whose keeps wait through an outage."""
+
+    def holds(self, lease_id: str) -> bool: ...
+    async def release(self, lease: One, *, keep_resource: bool) -> None: ...
+
+
 @hide_attributes("attach", "register_anew", "note_release")
 class Leases(ShortTracebacks):
     """The calls of a `Truck` that acquire, renew, release and read the leases of one namespace.
@@ -89,6 +97,8 @@ class Leases(ShortTracebacks):
         self._calls = LeaseCalls(caller)
         self._held = HeldLeases(caller.world.boottime_ns)
         self.keeps = Keeps(caller)
+        self.resuming: WeakSet[ResumingSession] = WeakSet()
+        """This client's sessions with `resume`. Only the client's thread uses the set."""
         caller.connection.observer.on_client_created(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
@@ -372,7 +382,8 @@ class Leases(ShortTracebacks):
                 first. Other holders' leases are not affected.
             on_behalf: Set this if you are not the holder. The cleanup then waits until the lease would have expired.
             reason: Why you end another holder's lease, for the history.
-            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default,
+                except for a keep of a lease in one of this client's sessions, which then waits like `Session.release`.
 
         Returns:
             For one lease, None. For several leases, a list with None or the error for each lease, in order.
@@ -382,6 +393,9 @@ class Leases(ShortTracebacks):
             LeaseNotFound: A single lease was given, and the cluster does not know it.
             OSError: A file could not be synced. Its lease goes on, and so do the others of its batch.
         """
+        waits = keep_resource and timeout is None and not on_behalf
+        if waits and any(map(self._find_resuming_session, (leases,) if isinstance(leases, One) else leases)):
+            return await self._keep_through_sessions(leases)
         if isinstance(leases, One) and (reason or on_behalf):  # Only the batch RPC takes a reason and an actor.
             (error,) = await self.release(
                 (leases,), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
@@ -414,6 +428,24 @@ class Leases(ShortTracebacks):
                 if keep_resource and position not in refused:
                     self._remember_keep_for_restore(batch[position], incarnation)
                 results.append(refused.get(position))
+        return results
+
+    def _find_resuming_session(self, lease: One) -> ResumingSession | None:
+        return next((each for each in self.resuming if each.holds(lease_id_of(lease))), None)
+
+    async def _keep_through_sessions(self, leases: One | Many) -> list[GarbageTruckError | None] | None:
+        """Keep the leases one by one. Those of sessions go first, because they wait through an outage."""
+        if isinstance(leases, One):
+            session = self._find_resuming_session(leases)
+            assert session is not None
+            await session.release(leases, keep_resource=True)
+            return None
+        results: list[GarbageTruckError | None] = [None] * len(leases)
+        for position in sorted(range(len(leases)), key=lambda each: not self._find_resuming_session(leases[each])):
+            try:
+                await self.release(leases[position], keep_resource=True)
+            except Refused as error:
+                results[position] = error
         return results
 
     def _remember_keep_for_restore(self, lease_or_id: One, incarnation: int) -> None:

@@ -48,6 +48,7 @@ logger = get_client_logger("session")
     "block",
     "crash",
     "has_unsent_calls",
+    "holds",
     "is_beating",
     "is_idle",
     "is_keeping",
@@ -290,6 +291,10 @@ class Session(Openable):
         block.skip_fail_fast_check()
         return block
 
+    def holds(self, lease_id: str) -> bool:
+        """Return True if the session tracks this lease. For internal use."""
+        return lease_id in self._state.tracked
+
     def owe(self, call: Callable[[float], Awaitable[object]]) -> None:
         """Queue a call that heartbeats retry until it succeeds.
 
@@ -360,6 +365,8 @@ class Session(Openable):
     async def _open(self) -> None:
         self._registration.holder = self.holder or await self._caller.default_holder(None)
         await self._registration.open()
+        if self._state.resumes:
+            self._leases.resuming.add(self)
         self._start_heartbeat()
 
     def _start_heartbeat(self) -> None:

@@ -20,6 +20,20 @@ async def test_i21_default_session_keeps_the_result_after_an_outage(scene):
     await session.close()
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_i21_keep_through_the_client_waits_like_the_session(scene, is_batch):
+    session = await scene.session(resume=True)
+    lease = await session.acquire(**thing("a"))
+    alone = await scene.truck.acquire(**thing("b"), ttl=TTL_S)
+    await scene.outage(session)
+    keep = asyncio.create_task(scene.truck.release([alone, lease.id] if is_batch else lease.id, keep_resource=True))
+    await eventually(lambda: keep.done() or scene.calls("Release"))
+    scene.recover()
+    assert await keep == ([None, None] if is_batch else None)
+    assert (await scene.is_kept("a"), await scene.is_kept("b"), session.leases) == (True, is_batch, ())
+    await session.close()
+
+
 async def test_i15_lost_lease_protects_until_block_ends(scene):
     session, done = await scene.session(), asyncio.Event()
     block, lease = await hold(session, "a", done, keep_resource=True)
