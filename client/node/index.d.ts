@@ -277,6 +277,7 @@ export interface Temporary {
    * Write it to the disk, and return a new ticket. That protects it until the ticket is ended, or for `ttl`: a text
    * such as "7d", up to 30 days. It refuses a link to another temporary thing. Pass the ticket on as you would a
    * password. If the call rejects, the ticket that it may have made is ended, so just call it again.
+   * It waits through any outage, unless you pass `timeoutMs` or the client has `failFast`.
    */
   handOver(ttl: string, options?: CallOptions): Promise<string>;
   /**

@@ -55,7 +55,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const seen = await places.placeOf(await places.realName(typed));
   await fallbackThings.checkDestination(seen);
   if (block.fallbackThing) await fallbackThings.checkKeepAs(locationOf(block.place), seen);
-  const place = await block.leasing.inKnownRoot(seen);
+  const place = await block.leasing.patiently(() => block.leasing.inKnownRoot(seen, timeoutMs), timeoutMs);
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination && (await places.isMissing(block.place))) return;
   block.requireThing("keepAs");

@@ -77,16 +77,24 @@ class Leasing {
   }
 
   /** Without a `timeoutMs`, repeat a call through any outage. A close of the client waits for the present attempt. */
-  async patiently(attempt, timeoutMs) {
+  async patiently(attempt, timeoutMs, mayWait = () => true) {
     for (let delayMs = 50; ; delayMs = Math.min(2 * delayMs, RETRY_MS_MAX)) {
       try {
         return await this.thread.beforeClose(attempt());
       } catch (error) {
         const isOutage = ["unavailable", "outcome-unknown"].includes(error.kind) && !NO_OUTAGE.test(error.reason);
-        if (!isOutage || timeoutMs !== undefined || this.thread.stopped) throw error;
+        if (!isOutage || timeoutMs !== undefined || this.thread.stopped || !mayWait()) throw error;
       }
       await sleep(delayMs);
     }
+  }
+
+  /**
+   * For `handOver`, and for `use` within an open block. They wait like a keep, because their failure would end a block
+   * and so delete its result (I21). Unlike a keep, they do not wait in a program that has chosen to fail fast.
+   */
+  unlessFailingFast(attempt, timeoutMs, mayWait) {
+    return this.thread.failFast ? attempt() : this.patiently(attempt, timeoutMs, mayWait);
   }
 
   /** Throw if the block's thing is marked for erasure. No other refusal matters to a copy. */
@@ -225,13 +233,13 @@ class Leasing {
    * The place in the outermost root that the cluster knows. The marks within that one are only copies.
    * The nodes take any worker's marks for true, and any user can put some into /tmp. So those need an owner or a keep.
    */
-  async inKnownRoot(place) {
+  async inKnownRoot(place, timeoutMs) {
     const { dir, base } = path.parse(place.root);
     let outer = base && !places.isInBucket(place) && (await places.placeOf(dir).catch(() => {}));
     if (!outer?.root) return place;
-    outer = await this.inKnownRoot({ ...outer, path: path.posix.join(outer.path, base, place.path) });
+    outer = await this.inKnownRoot({ ...outer, path: path.posix.join(outer.path, base, place.path) }, timeoutMs);
     try {
-      const found = await this.call("FindOwner", { place: outer });
+      const found = await this.call("FindOwner", { place: outer }, timeoutMs);
       const isTrue = !outer.host || found.resource || found.isKept;
       return isTrue && !(await places.sightProblem(found.place, outer)) ? outer : place;
     } catch (error) {
@@ -256,7 +264,11 @@ class Leasing {
     const around = await fallbackThings.find(location, asked);
     const lease = () => this.#leaseOwner(block, asked);
     block.fallbackThing = around;
-    if (!around?.join(this)) return this.admit().then(lease);
+    if (!around?.join(this)) {
+      await this.admit();
+      const isOwn = () => this.#liesInOpenBlock(location);
+      return isOwn() ? this.unlessFailingFast(lease, undefined, isOwn) : lease();
+    }
     block.fallbackThings.push(around);
     const place = around.isLeased && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
     if (place) return place;

@@ -270,7 +270,7 @@ class Block {
   async handOver(ttl, options) {
     const { timeoutMs } = checkOptions(options, CALL);
     const thing = this.ticket ? { ticket: this.ticket } : { place: this.place };
-    const request = { ...thing, ttlMs: msOf("ttl", check("ttl", ttl, TTL)), secret: randomBytes(SECRET_BYTES) };
+    const fields = { ...thing, ttlMs: msOf("ttl", check("ttl", ttl, TTL)) };
     this.requireThing("handOver");
     if (this.fallbackThing) {
       throw fallbackThings.refusal("handOver", "it cannot be passed on", "copy it into another tempFile");
@@ -280,16 +280,33 @@ class Block {
     const { thread } = this.leasing;
     const file = !isInBucket(this.place) && (await thread.run("fileBeingWritten", [locationOf(this.place)]));
     if (file) this.leasing.warnOnce(STILL_OPEN, `${file} ${STILL_OPEN}`);
-    await thread.run("prepareThing", ["handOver", this.place, timeoutMs]);
+    const wait = (attempt) => this.leasing.unlessFailingFast(attempt, timeoutMs, () => !this.#isAborted);
+    await wait(() => thread.run("prepareThing", ["handOver", this.place, timeoutMs]));
+    const undelivered = [];
+    let attempts = 0;
+    try {
+      return await wait(async () => {
+        this.lease?.signal.throwIfAborted();
+        if (attempts++ && this.lease) await beatNow(this.lease); // so that undelivered tickets do not pile up
+        return this.#attemptTicket(fields, timeoutMs, undelivered);
+      });
+    } finally {
+      for (const request of this.lease ? undelivered : []) { // the ticket of a permanent thing may just expire
+        this.#takingBack.push(thread.beforeClose(thread.run("takeBack", [request])).catch(() => {}));
+      }
+    }
+  }
+
+  /** Each attempt asks for a new ticket, because an `undelivered` one may have expired during the outage. */
+  async #attemptTicket(fields, timeoutMs, undelivered) {
+    const request = { ...fields, secret: randomBytes(SECRET_BYTES) };
     let ticket;
     try {
       ticket = await this.#makeTicket(request, timeoutMs);
       this.#requireCaller("handOver", "its ticket is ended");
       return ticket;
     } catch (error) {
-      if (this.lease && (ticket || mayHaveApplied(error))) { // the ticket of a permanent thing may just expire
-        this.#takingBack.push(thread.beforeClose(thread.run("takeBack", [request])).catch(() => {}));
-      }
+      if (ticket || mayHaveApplied(error)) undelivered.push(request);
       throw error;
     }
   }

@@ -126,7 +126,8 @@ class AsyncTemporary(Protocol):
         Args:
             ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
                 maximum is 30 days.
-            timeout: The time limit in seconds. The default is the client's.
+            timeout: The time limit in seconds. By default the call waits through any outage of the cluster. With
+                `fail_fast`, the default is the client's timeout.
 
         Returns:
             The new ticket.
@@ -137,7 +138,7 @@ class AsyncTemporary(Protocol):
             OSError: The file cannot be synced to the disk, which happens before the ticket is made.
             ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
-            Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
+            Unavailable: The time limit has passed. Retry within the block. `OutcomeUnknown` is possible, too.
             RuntimeError: The block is not open.
 
         Example:
@@ -317,7 +318,8 @@ class Temporary(ShortTracebacks, ABC):
         Args:
             ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
                 maximum is 30 days.
-            timeout: The time limit in seconds. The default is the client's.
+            timeout: The time limit in seconds. By default the call waits through any outage of the cluster. With
+                `fail_fast`, the default is the client's timeout.
 
         Returns:
             The new ticket.
@@ -328,7 +330,7 @@ class Temporary(ShortTracebacks, ABC):
             OSError: The file cannot be synced to the disk, which happens before the ticket is made.
             ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
-            Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
+            Unavailable: The time limit has passed. Retry within the block. `OutcomeUnknown` is possible, too.
             RuntimeError: The block is not open.
 
         Example:

@@ -2,16 +2,29 @@
 
 The thing is on the disk before the ticket is requested (I21). If the call fails or is cancelled after the ticket may
 have been created, the ticket is *undelivered*, and a later heartbeat ends it (I15).
+
+By default the call waits through an outage. Each attempt asks for a new ticket, because an undelivered one may have
+expired by the time that the cluster can be reached again.
 """
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from garbagetruck.client.errors import Gone, LeaseLost, Refused, ResourceBeingCleaned, ResourceNotFound, Unavailable
+from garbagetruck.client.errors import (
+    GarbageTruckError,
+    Gone,
+    LeaseLost,
+    Refused,
+    ResourceBeingCleaned,
+    ResourceNotFound,
+    Unavailable,
+)
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX
 from garbagetruck.client.temporary import fallback_things, links, open_files
 from garbagetruck.client.temporary.state import BlockState
 
@@ -32,10 +45,27 @@ def validate(block: BlockState, ttl: Duration) -> int:
 
 async def run(block: BlockState, ttl_ms: int, timeout: float | None) -> str:
     """Check the thing's links, sync it, and create and return the ticket."""
-    await links.refuse_link_to_temporary(block, "hand_over", block.leasing.caller.resolve_timeout_s(timeout))
+    caller = block.leasing.caller
+    lookup_timeout = caller.resolve_timeout_s(timeout) if caller.connection.outage.fail_fast else timeout
+    await links.refuse_link_to_temporary(block, "hand_over", lookup_timeout)
     if writing := open_files.name_one_being_written(await open_files.flush_and_sync(block)):
         block.leasing.warn_once(STILL_OPEN, f"{writing} {STILL_OPEN}")
     lease = None if block.lease_block is None or block.is_kept else block.lease_block.lease
+    is_retry = False
+    while True:
+        try:
+            if is_retry and lease:  # This ends an undelivered ticket first, so that they do not pile up.
+                await block.runner.run(block.session.beat_now(caller.timeout_s))
+            return await _attempt(block, lease, ttl_ms, timeout)
+        except GarbageTruckError as error:
+            if not block.leasing.should_wait_for_cluster(error, timeout):
+                raise
+        is_retry = True
+        await block.runner.run(asyncio.sleep(KEEP_RETRY_S_MAX))
+
+
+async def _attempt(block: BlockState, lease: Lease | None, ttl_ms: int, timeout: float | None) -> str:
+    """Create a ticket. If the outcome is unknown, leave it to a heartbeat to end that ticket."""
     generation = lease.generation if lease else 0
     asked = block.leasing.build_hand_over_fields(block.place, block.ticket, generation, ttl_ms)
     try:

@@ -67,7 +67,9 @@ async def run(block: BlockState, call: Call, typed: Path, mode: int | None, time
     fallback_things.check_destination(destination)
     if block.held[-1].fallback_thing:
         fallback_things.check_keep_as(block.path, destination)
-    destination = await block.rebase_on_outermost_root(destination)
+    destination = await places.rebase_on_outermost_root(
+        destination, lambda each: block.runner.run(block.leasing.find_owner_through_outage(each, timeout))
+    )
     if block.calls.renamed_to == places.to_local_path(destination) and places.is_missing(block.place):
         return  # an earlier `keep_as` has already renamed the source to this destination
     block.require_open_and_not_renamed("keep_as")

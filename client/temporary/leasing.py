@@ -209,6 +209,14 @@ class Leasing:
         is_outage = isinstance(error, NO_ANSWER) and error.reason not in NO_OUTAGE
         return is_outage and timeout is None and self.caller.connection.is_open
 
+    def should_wait_for_cluster(self, error: GarbageTruckError, timeout: float | None) -> bool:
+        """Return True if a `hand_over`, or a `use` within an open block, should be tried again after `error`.
+
+        They wait like a keep, because their failure would end a block and so delete its result (I21). Unlike a keep,
+        they do not wait in a program that has chosen to fail fast.
+        """
+        return self.should_retry(error, timeout) and not self.caller.connection.outage.fail_fast
+
     async def is_alone(self, place: Place, session: Session, lease: Lease, timeout: float | None) -> bool:
         """Return True if nothing but `lease` protects the file or folder, so that `keep_as` may rename it."""
 
@@ -230,10 +238,14 @@ class Leasing:
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
         return found.is_alone
 
+    async def find_owner_through_outage(self, place: Place, timeout: float | None) -> FindOwnerResponse:
+        """Do what `find_owner` does, but without a `timeout` wait through any outage."""
+        return await self._retry_through_outage(partial(self.find_owner, place, "", timeout=timeout), timeout)
+
     async def is_kept(self, place: Place, timeout: float | None) -> bool:
         """Return True if the cluster confirms that the file or folder is kept."""
         try:
-            found = await self._retry_through_outage(partial(self.find_owner, place, "", timeout=timeout), timeout)
+            found = await self.find_owner_through_outage(place, timeout)
         except Refused:
             return False
         return found.is_kept

@@ -2,8 +2,11 @@
 
 A path is protected together with the temporary folders that it leads through. A thing that no resource owns is
 permanent, and gets no lease. If the cluster says that it may be deleted all the same, the block is refused (I21).
+
+Within a block that the same client has open, `use` waits through an outage, because it is a step of that block's work.
 """
 
+import asyncio
 import os
 import re
 from contextlib import suppress
@@ -12,6 +15,7 @@ from pathlib import Path
 
 from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.client.errors import (
+    GarbageTruckError,
     Gone,
     LeaseLost,
     PreconditionFailed,
@@ -19,6 +23,7 @@ from garbagetruck.client.errors import (
     ResourceNotFound,
     invalid,
 )
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX
 from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places
 from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState, Held
@@ -61,8 +66,22 @@ async def _protect_location(block: BlockState, location: str, asked: Place) -> N
         await fallback.protect_path(block, around, asked, lease, is_part=location != around.path)
     else:
         connection.outage.raise_if_down()
-        await _lease_owning_resource(block, asked)
+        await _lease_or_wait(block, location, asked)
     block.held[-1].fallback_thing = around
+
+
+async def _lease_or_wait(block: BlockState, location: str, asked: Place) -> None:
+    """Lease the resource that owns `location`. In an outage, keep trying while an open block has leased it, too."""
+    held_before = len(block.held)
+    while True:
+        try:
+            return await _lease_owning_resource(block, asked)
+        except GarbageTruckError as error:
+            if not (block.leasing.should_wait_for_cluster(error, None) and _is_leased_by_open_block(block, location)):
+                raise
+            leases_and_locks.unlock_and_abandon(block.held[held_before:], error)
+            del block.held[held_before:]
+        await block.runner.run(asyncio.sleep(KEEP_RETRY_S_MAX))
 
 
 async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None:

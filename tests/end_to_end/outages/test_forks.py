@@ -58,7 +58,7 @@ CASES = {
     "hand_over": (BLOCK + "error = fails(file.hand_over, '1h', timeout=0.3)", "free"),
     "cancelled hand_over": ("asyncio.run(cancel(lambda file: file.hand_over('1h')))", "free"),
     "keep_as": (BLOCK + "error = fails(file.keep_as, f'{file}.result', timeout=0.3)", "free"),
-    "acquire": (BLOCK + "error = fails(garbagetruck.use(file, ttl=600).__enter__)", "free"),
+    "acquire": (BLOCK + "error = fails(garbagetruck.use(ticket, ttl=600).__enter__)", "free"),
 }
 """What a program does while the cluster is down, and what must become of its file afterwards."""
 POSTPONED = RECEIVES + "go_down(); file.end_ticket()"
