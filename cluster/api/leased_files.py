@@ -9,10 +9,13 @@ FILE_SCHEME = "file:"
 
 
 def locate(call: Call, lease: LeaseView) -> list[lease_pb2.LeasedFile] | None:
-    """Return the files and folders of the lease's resource, or None if it may have one that this node cannot locate."""
+    """Return the files and folders of the lease's resource, or None if it may have one that this node cannot locate.
+
+    The files of an ended lease are not known, either. Its session may still take the resource back, and keep it.
+    """
     resource = call.node.machine.resource(lease.namespace, lease.resource)
     if not isinstance(resource, Resource) or lease.id not in resource.leases:
-        return []
+        return None
     files = []
     for cleanup in resource.cleanups:
         if cleanup.host or cleanup.target.startswith(FILE_SCHEME):

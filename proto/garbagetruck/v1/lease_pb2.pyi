@@ -1109,7 +1109,9 @@ class GetLeaseResponse(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     KNOWS_FILES_FIELD_NUMBER: _builtins.int
     knows_files: _builtins.bool
-    """`files` is complete. Otherwise the resource may have files that the node cannot locate, as in a worker's root."""
+    """`files` is complete. Otherwise the lease has ended, or its resource may have files that the node cannot locate, as
+    in a worker's root.
+    """
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""

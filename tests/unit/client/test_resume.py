@@ -1,6 +1,8 @@
 """A session with `resume` (I15): only the cluster's word makes a lease lost."""
 
 import asyncio
+import os
+from dataclasses import replace
 
 import pytest
 from msgspec import structs
@@ -104,6 +106,19 @@ async def test_i14_block_in_doubt_waits_for_its_keep(scene, expires):
         scene.recover()
         await block
         assert await scene.is_kept("a")
+
+
+async def test_i21_keep_that_takes_an_expired_lease_back_syncs_first(scene, monkeypatch):
+    connection, syncs = scene.truck._caller.connection, []
+    monkeypatch.setattr(connection, "world", replace(connection.world, has_disk=True))
+    monkeypatch.setattr(os, "sync", lambda: syncs.append(scene.machine.is_kept("file:/a")))
+    async with scene.session(resume=True) as session:
+        async with session.lease(**thing("a"), keep_resource=True) as lease:
+            expired_id = lease.id
+            await scene.cut_off(session)
+            scene.recover()
+        assert lease.id != expired_id
+    assert (syncs, scene.machine.is_kept("file:/a")) == ([False], True)
 
 
 async def test_i14_close_reports_undelivered_keep(scene):
