@@ -12,15 +12,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from garbagetruck.client.errors import (
-    GarbageTruckError,
-    Gone,
-    LeaseLost,
-    Refused,
-    ResourceBeingCleaned,
-    ResourceNotFound,
-    Unavailable,
-)
+from garbagetruck.client.connection.failures import NO_ANSWER
+from garbagetruck.client.errors import Gone, LeaseLost, Refused, ResourceBeingCleaned, ResourceNotFound, Unavailable
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
@@ -57,7 +50,7 @@ async def run(block: BlockState, ttl_ms: int, timeout: float | None) -> str:
             if is_retry and lease:  # This ends an undelivered ticket first, so that they do not pile up.
                 await block.runner.run(block.session.beat_now(caller.timeout_s))
             return await _attempt(block, lease, ttl_ms, timeout)
-        except GarbageTruckError as error:
+        except NO_ANSWER as error:
             if not block.leasing.should_wait_for_cluster(error, timeout):
                 raise
         is_retry = True

@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 
 from garbagetruck.base.roots import TICKET_PREFIX
+from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.errors import (
-    GarbageTruckError,
     Gone,
     LeaseLost,
     PreconditionFailed,
@@ -76,7 +76,7 @@ async def _lease_or_wait(block: BlockState, location: str, asked: Place) -> None
     while True:
         try:
             return await _lease_owning_resource(block, asked)
-        except GarbageTruckError as error:
+        except NO_ANSWER as error:
             if not (block.leasing.should_wait_for_cluster(error, None) and _is_leased_by_open_block(block, location)):
                 raise
             leases_and_locks.unlock_and_abandon(block.held[held_before:], error)

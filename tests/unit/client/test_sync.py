@@ -51,6 +51,7 @@ NOT_FOR_USERS = {
 NOT_FOR_USERS |= {"beat_now", "crash", "is_beating", "skip"}  # for an observer
 NOT_FOR_USERS |= {"block", "is_idle", "is_keeping", "note_ticket", "keeps", "owe", "start"}  # for temporary things
 NOT_FOR_USERS |= {"has_unsent_calls", "pause", "unpause"}  # for forks
+NOT_FOR_USERS |= {"holds"}  # for a keep through the client
 
 
 @pytest.fixture
