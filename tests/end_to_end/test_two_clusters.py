@@ -153,13 +153,17 @@ def test_i14_cluster_that_has_lost_its_root_acknowledges_no_keep(tmp_path):
         truck = stack.enter_context(old.connect())
         leased, _ = upload(truck, root, "temporary")
         (permanent := root / "permanent").touch()
+        opened_before = stack.enter_context(truck.use(permanent))
         old.cluster.signal("n1", signal.SIGSTOP)
         new = Side(stack, tmp_path / "new", root)
         until(lambda: new.warnings() == "")
         old.cluster.signal("n1", signal.SIGCONT)
         until(lambda: "another cluster" in old.warnings())
 
-        for path in (leased, permanent):
-            with pytest.raises(garbagetruck.InvalidArgument, match="another cluster"), truck.use(path) as file:
-                file.keep()
+        with pytest.raises(garbagetruck.InvalidArgument, match="another cluster"), truck.use(leased) as file:
+            file.keep()
+        with pytest.raises(garbagetruck.PreconditionFailed, match="another cluster"), truck.use(permanent):
+            pytest.fail("the block has begun, although nothing protects its file")
+        with pytest.raises(garbagetruck.InvalidArgument, match="another cluster"):
+            opened_before.keep()
         assert old.usage()["keeps"] == 2, "the root may come back"
