@@ -61,8 +61,11 @@ def production(desk, settings="", *, root=None, sources=None, first_root=None):
     init(site.folder, f"--node={site.host}", *(f"--root={each}" for each in (first_root, site.root) if each))
     with (site.folder / "cluster.toml").open("a") as file:
         file.write(f'\n[node]\ndata_dir = "{site.data}"\n{settings}')
-    for each in (sources / "grants.toml", *sources.glob("*.token")) if sources else ():
-        (site.folder / each.name).write_text(each.read_text().replace("/srv/uploads", str(site.root)))
+    if sources:
+        for each in [*site.folder.glob("*.token")]:
+            each.unlink()
+        for each in (sources / "grants.toml", *sources.glob("*.token")):
+            (site.folder / each.name).write_text(each.read_text().replace("/srv/uploads", str(site.root)))
     init(site.folder)
     with site.running:
         site.start("--bootstrap")
