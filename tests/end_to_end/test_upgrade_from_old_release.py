@@ -37,6 +37,8 @@ def old_code(tmp_path_factory):
 def cluster(tmp_path, old_code):
     with LocalCluster(tmp_path, environ=old_code) as cluster:
         asyncio.run(cluster.until_all_serve())
+        for node in cluster.nodes.values():  # as `config check` advises for a kind of storage that lacks its folder
+            node.config.write_text(node.config.read_text().replace('[storage]\nkind = "directory"\n', ""))
         yield cluster
 
 
