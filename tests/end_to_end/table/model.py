@@ -78,6 +78,7 @@ class Block:
             return
         self.is_there = not self.is_own
         refuse("failed_fast", "outage" in self.faults)
+        refuse("not_protected", "restore" in self.faults and not self.is_tracked)
         if self.has_lease:
             self.write(is_new_lease=True)
         self.is_there = True
