@@ -13,7 +13,7 @@ from garbagetruck.client.session.state import SessionState
 from garbagetruck.client.session.tracked_lease import TrackedLease
 from garbagetruck.client.temporary.creating import Creation
 from garbagetruck.client.temporary.leasing import Leasing
-from garbagetruck.cluster.api import places
+from garbagetruck.cluster.api import places, temporary
 from garbagetruck.cluster.cleanup import store_watch
 from garbagetruck.cluster.machine.cleaning import reports
 from garbagetruck.cluster.machine.holders import lockouts, overdue
@@ -270,6 +270,7 @@ def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
     """A node that lacks the bucket's handler treats its objects as permanent, so `use` takes no lease."""
     patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
     patch.setattr(places, "require_no_missing_bucket_handler", lambda call, place, **_: asyncio.sleep(0))
+    patch.setattr(temporary, "_explain_deletion_risk", lambda call, thing: "")  # a doubt would refuse the `use`, too
 
 
 @mutant(
