@@ -4,6 +4,7 @@ Invariants (I21):
 - A target that exists and that no resource tracks is kept before the acquire is proposed. So nothing depends on how the
   job ends, and the other targets are still cleaned if it fails.
 - So is a target that its handler would never delete, such as a link, in case a later setting allows that.
+- Nothing relies on the acquire being refused, because a lease inside the target, or an embargo, may end just before it.
 - A tracked target stays temporary. It may be what an earlier attempt of the same job has left.
 - If it is not known whether a target exists, the acquire is refused (I17).
 - A keep stands even if the acquire is then refused (I11).
@@ -17,6 +18,7 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.gateway import StoreUnavailable, TargetUnobservable
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, worker_pb2
 
@@ -45,13 +47,16 @@ async def keep(call: Call, acquire: AcquireLease) -> None:
         raise errors.invalid("cleanup", f"{problem}; run `namespace limits --keeps-mib-max 64` first")
     session = machine.session(acquire.session_id, machine.clock_ms)
     holder = session.holder if session else acquire.holder
-    # A keep is refused only if somebody has leased its target meanwhile, and that target is then a tracked one.
-    await call.commit(
+    outcomes = await call.commit(
         [
             KeepTarget(call.entered_ms, call.namespace, holder, acquire.resource, each, labels=acquire.labels)
             for each in earlier
         ]
     )
+    # Any other refusal means that somebody has leased the target meanwhile, and it is then a tracked one.
+    for each in outcomes:
+        if isinstance(each, Refused) and each.reason is Reason.RESOURCE_BEING_CLEANED:
+            raise errors.from_refusal(each)
 
 
 def _is_name_known(call: Call, name: str) -> bool:
@@ -62,8 +67,7 @@ def _is_name_known(call: Call, name: str) -> bool:
 def _is_untracked(call: Call, cleanup: CleanupSpec) -> bool:
     """Return True if the target is neither kept nor tracked. A kept folder around it does not protect it (I14)."""
     machine = call.node.machine
-    found = machine.find_ownership(cleanup.target)
-    return not (found.owner or found.is_going or found.contains_owned or machine.is_kept(cleanup.target))
+    return not (machine.find_ownership(cleanup.target).owner or machine.is_kept(cleanup.target))
 
 
 async def _needs_keep(call: Call, resource: str, cleanup: CleanupSpec) -> bool:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 import garbagetruck
-from garbagetruck.client.errors import InvalidArgument, ResourceNotFound, Unavailable
+from garbagetruck.client.errors import InvalidArgument, ResourceNotFound, TargetOverlaps, Unavailable
 from garbagetruck.testing import Cluster
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.integration.cleanup.stores import CREDENTIALS
@@ -88,6 +88,19 @@ async def test_i21_failed_job_spares_a_folder_that_was_there(root, failing_job):
     async with failing_job("disk:path=2026"):
         (root / "2026/new.pdf").write_text("half")
     assert (root / "2026/old.pdf").read_text() == "old"
+
+
+async def test_i21_old_folder_is_kept_although_a_file_in_it_is_leased(root, cluster, truck, failing_job):
+    """That lease may end just before the job's acquire, which is then granted."""
+    (root / "2026").mkdir()
+    await truck.acquire("draft", ttl="1m", cleanup="disk:path=2026/draft.pdf")
+    with pytest.raises(TargetOverlaps):
+        async with failing_job("disk:path=2026"):
+            pass
+    await cluster.advance_async("1h")
+    await truck.acquire("plain", ttl="1m", cleanup="disk:path=2026")
+    await cluster.advance_async("1h")
+    assert (root / "2026").exists()
 
 
 async def test_i21_failed_job_spares_a_file_in_a_kept_folder(root, truck, failing_job):
