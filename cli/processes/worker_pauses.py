@@ -2,14 +2,13 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
 
 from garbagetruck.client import Truck
-from garbagetruck.client.errors import GarbageTruckError
-from garbagetruck.client.records.overview import Namespace
+from garbagetruck.client.errors import GarbageTruckError, NamespaceNotFound, PermissionDenied
 
 ASK_S_MAX = 1.0
 ANSWER_VALID_S = 0.2
+REFUSAL_VALID_S = 600.0
 SILENCE_VALID_S = 5.0
 """How long the cluster is not asked again after it gave no answer. Waiting for it delays the purges for the floor."""
 
@@ -20,29 +19,35 @@ class Pauses:
     def __init__(self, truck: Truck, loop: asyncio.AbstractEventLoop) -> None:
         self._truck = truck
         self._loop = loop
-        self._namespaces: Sequence[Namespace] = ()
-        self._valid_until_s = 0.0
+        self._answers: dict[str, tuple[bool, float]] = {}
+        """For each namespace, whether it may be purged, and until when that answer counts."""
+        self._silent_until_s = 0.0
 
     def may_purge(self, namespace: str) -> bool:
         """Return True if the cluster has just said that the namespace is not paused.
 
         This blocks, so call it on another thread than the loop's.
         """
-        if time.monotonic() >= self._valid_until_s:
-            self._namespaces = self._ask()
-            self._valid_until_s = time.monotonic() + (ANSWER_VALID_S if self._namespaces else SILENCE_VALID_S)
-        is_paused = any(
-            each.cleanups_paused if each.name == namespace else each.pause_is_global for each in self._namespaces
-        )
-        return bool(self._namespaces) and not is_paused
-
-    def _ask(self) -> Sequence[Namespace]:
-        answer = asyncio.run_coroutine_threadsafe(self._list_namespaces(), self._loop)
+        is_allowed, valid_until_s = self._answers.get(namespace, (False, 0.0))
+        if time.monotonic() < valid_until_s:
+            return is_allowed
+        if time.monotonic() < self._silent_until_s:
+            return False
+        answer = asyncio.run_coroutine_threadsafe(self._ask(namespace), self._loop)
         try:
-            return answer.result(ASK_S_MAX)
+            is_allowed = answer.result(ASK_S_MAX)
+        except PermissionDenied:  # The entry is left to a worker whose grant has its namespace.
+            self._answers[namespace] = (False, time.monotonic() + REFUSAL_VALID_S)
+            return False
         except GarbageTruckError, TimeoutError:
             answer.cancel()
-            return ()
+            self._silent_until_s = time.monotonic() + SILENCE_VALID_S
+            return False
+        self._answers[namespace] = (is_allowed, time.monotonic() + ANSWER_VALID_S)
+        return is_allowed
 
-    async def _list_namespaces(self) -> Sequence[Namespace]:
-        return [each async for each in self._truck.namespaces.list()]
+    async def _ask(self, namespace: str) -> bool:
+        try:
+            return not (await self._truck.namespaces.get(namespace)).cleanups_paused
+        except NamespaceNotFound:  # It has been deleted, so only a pause of all namespaces counts.
+            return not any([each.pause_is_global async for each in self._truck.namespaces.list()])

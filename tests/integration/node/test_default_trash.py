@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,7 @@ import garbagetruck
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cli.processes.worker_pauses import Pauses
 from garbagetruck.client import CleanupSettings
+from garbagetruck.client.errors import PermissionDenied
 from garbagetruck.cluster.handlers.file import handler, purging
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.replication.level_gate import LevelGate
@@ -113,6 +115,22 @@ async def test_i21_a_node_that_does_not_lead_purges_nothing(place, monkeypatch, 
     async with running(place, bootstrap=True) as node:
         await eventually(lambda: node.core.leadership.is_elected)
         assert await is_spared(place.files, asked)
+
+
+async def test_i21_a_worker_purges_nothing_of_a_namespace_that_its_grant_hides():
+    granted = SimpleNamespace(name="default", cleanups_paused=False, pause_is_global=False)
+
+    async def list_granted():
+        yield granted
+
+    async def get(name):
+        if name != granted.name:
+            raise PermissionDenied(f"the grant lacks {name}")
+        return granted
+
+    truck = SimpleNamespace(namespaces=SimpleNamespace(list=list_granted, get=get))
+    pauses = Pauses(truck, asyncio.get_running_loop())
+    assert [await asyncio.to_thread(pauses.may_purge, each) for each in ("hidden", "default")] == [False, True]
 
 
 async def test_i21_a_worker_purges_only_if_the_cluster_has_no_pause(place):
