@@ -7,11 +7,12 @@ so it never suspends and needs no event loop.
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from garbagetruck.client.connection.connection import Connection
 from garbagetruck.client.connection.outage import BriefWait
+from garbagetruck.client.errors import OutcomeUnknown
 from garbagetruck.client.temporary.calls import has_running_loop
 
 
@@ -31,10 +32,19 @@ class Runner:
         return self.is_async and has_running_loop()
 
     async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
+        """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`.
+
+        Closing the client cancels the coroutine. That raises `OutcomeUnknown`, because nobody has cancelled the caller.
+        """
         if self.brief_wait:
             work = self.brief_wait.run(work)
-        return await self._connection.run(work) if self.may_suspend() else self._connection.run_blocking(work)
+        try:
+            return await self._connection.run(work) if self.may_suspend() else self._connection.run_blocking(work)
+        except asyncio.CancelledError, CancelledError:
+            caller = asyncio.current_task() if self.may_suspend() else None
+            if self._connection.is_open or (caller is not None and caller.cancelling()):
+                raise
+            raise OutcomeUnknown("the client was closed during the call; let your blocks end before that") from None
 
     async def run_on_disk[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""

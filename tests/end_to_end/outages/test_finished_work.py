@@ -1,12 +1,14 @@
 """By default, an outage does not cost a running block its result, in either client."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import garbagetruck
 from tests.end_to_end.apps import refuses
 from tests.integration.temporary.support import goes, holders
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 TICKETS = "garbagetruck/ticket"
 REQUESTS = ("FindOwner", "HandOver")
@@ -70,3 +72,20 @@ def test_use_elsewhere_and_a_program_that_fails_fast_do_not_wait(new_app, proxy,
         refuses("NO_LEADER", work.hand_over, "1h")
         refuses("NO_LEADER|this call was not sent", app.use, work / "part")
         proxy.recover()
+
+
+async def test_closing_the_client_fails_a_waiting_hand_over(proxy):
+    """A task group would take a bare `CancelledError` for a cancellation, and report nothing."""
+    async with garbagetruck.connect(timeout=1) as truck:
+
+        async def send():
+            async with truck.temp_file() as file:
+                file.path.write_text("result")
+                proxy.spared.add("RenewSession")
+                proxy.fault = "outage"
+                await file.hand_over("1h")
+
+        waiting = asyncio.create_task(send())
+        await eventually(lambda: proxy.asked.count("HandOver") > 1)
+    with pytest.raises(garbagetruck.OutcomeUnknown, match="client was closed"):
+        await waiting
