@@ -55,7 +55,7 @@ The check of whether a node could restart recognizes that error by this text, so
 """
 _SERVICE_LINK = re.compile(r"_(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT\w*))$")
 """The endings of the variables that Kubernetes gives a pod for each Service, whose name may begin like ours."""
-_ONLY_FOR_A_BACKUP = ("password_file", "schema", "migrate", "archive_", "snapshot")
+_ONLY_FOR_A_BACKUP = ("password_file", "archive_", "snapshot")
 """The beginnings of the storage's settings which show that the operator expects a backup."""
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
