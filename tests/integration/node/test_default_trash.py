@@ -104,7 +104,8 @@ async def test_a_pause_of_another_namespace_stops_no_purge(place, monkeypatch, a
     async with served(place) as truck:
         await truck.namespaces.set("other")
         await truck.in_namespace("other").cleanups.pause()
-        await throw_away_long_ago(place.files, monkeypatch)
+    await throw_away_long_ago(place.files, monkeypatch)  # a running node would not expect such an old entry
+    async with served(place, bootstrap=False):
         await eventually(lambda: not in_trash(place.files))
         assert "default" in asked
 
