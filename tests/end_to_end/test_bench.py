@@ -160,7 +160,7 @@ def test_lifecycles_are_compared_with_postgres(environment):
 
 def test_uploads_are_compared_with_postgres(environment):
     environment["PATH"] = f"{programs.postgres().folder}:{environment['PATH']}"
-    flags = ["--target", "postgres", "--duration", "500ms", "--rounds", "1"]
+    flags = ["--target", "postgres", "--duration", "1500ms", "--rounds", "1"]
 
     with tempfile.TemporaryDirectory() as name:  # the server's account may not enter pytest's folders
         (folder := Path(name)).chmod(0o711)
@@ -170,10 +170,11 @@ def test_uploads_are_compared_with_postgres(environment):
     assert [(row["target"], row["asked_per_s"]) for row in rows] == [
         (target, rate) for target in ("self", "postgres-standbys") for rate in (0, 20, 200)
     ]
+    assert {row["target"] for row in rows if row["operations"]} == {"self", "postgres-standbys"}
     for row in rows:
         assert list(row)[: len(FIELDS)] == FIELDS
         assert row["server_cpu_percent"] > 0
-        if row["asked_per_s"]:
+        if row["operations"]:  # one slow sync can outlast such a short round
             assert all(row[f"{part}_cpu_ms_each"] > 0 for part in ("clients", "leader", "followers"))
             assert 0 <= row["late_p50_ms"] <= row["late_p99_ms"]
             assert (row["entries_each"] is None) == (row["target"] != "self")
