@@ -87,7 +87,7 @@ async def test_i12_the_check_blocks_no_link_that_still_carries_small_messages(tm
         async def commits():
             return min(each.commit_index for each in (await cluster.status("n1")).nodes) > status.nodes[0].commit_index
 
-        await eventually(commits, 10)
+        await eventually(commits)
 
 
 def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):
@@ -102,7 +102,7 @@ async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path):
     async with Cluster(tmp_path, nodes=1) as cluster:
         (sick,) = cluster.ids
         cluster.nodes[sick].disk.write_order(HUNG)
-        assert await eventually(lambda: reasons(cluster, sick), 10, period_s=0.1) == ["writes to the data disk hang"]
+        assert await eventually(lambda: reasons(cluster, sick), period_s=0.1) == ["writes to the data disk hang"]
         assert await fetch_gauge(cluster, sick, FAILING) == 1
         assert not (await cluster.status(sick)).healthy
         cluster.nodes[sick].disk.end_fault_and_read_effects()
