@@ -55,15 +55,16 @@ def _run_until_interrupted(coroutine: Coroutine[Any, Any, None]) -> None:
         except BaseException as error:  # noqa: BLE001  # the calling thread raises it again
             ended.set_exception(error)
 
-    def wait(*interruptions: Future[None]) -> None:
+    def wait(*interruptions: Future[None], after: Future[None] | None = None) -> None:
         try:
+            if after is not None:  # The next interruption may arrive during this call, and must be caught, too.
+                after.set_result(None)
             # `Thread.join` is unsafe here: after it is interrupted, some Python versions treat the thread as ended.
             while not done.wait(WAKE_S_MAX):
                 pass
         except BaseException:
             if interruptions:
-                interruptions[0].set_result(None)
-                wait(*interruptions[1:])
+                wait(*interruptions[1:], after=interruptions[0])
             raise
 
     done = threading.Event()

@@ -52,8 +52,10 @@ async def test_a_signal_lets_the_running_function_end(number, how, code):
         assert (process.returncode, [outcome(each) for each in answers.values()]) == (code, ["done"])
 
 
-@pytest.mark.parametrize("number", [SIGINT, pytest.param(SIGTERM, marks=LONG)])
-async def test_a_second_signal_does_not_wait(number):
-    async with leaving_after(number, "plain") as (process, answers):
+@pytest.mark.parametrize(
+    ("number", "how"), [(SIGINT, "plain"), (SIGINT, "preempted"), pytest.param(SIGTERM, "plain", marks=LONG)]
+)
+async def test_a_second_signal_does_not_wait(number, how):
+    async with leaving_after(number, how) as (process, answers):
         process.send_signal(number)
         assert (await process.wait(), answers) == (-number, {})

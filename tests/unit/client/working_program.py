@@ -6,8 +6,23 @@ import os
 import signal
 import sys
 import threading
+from concurrent.futures import Future
 
 import garbagetruck
+from garbagetruck.client import foreground
+
+
+class SlowFuture[T](Future):
+    """The main thread stays in its first `set_result` until the next signal, as if it had lost the processor there."""
+
+    has_stalled = False
+
+    def set_result(self, result):
+        super().set_result(result)
+        if threading.current_thread() is threading.main_thread() and not SlowFuture.has_stalled:
+            SlowFuture.has_stalled = True
+            while not threading.Event().wait(0.05):
+                pass
 
 
 def delete(task):
@@ -38,6 +53,8 @@ async def in_a_notebook(truck):
 def main(endpoint, how):
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for what runs in the background
     with garbagetruck.connect_sync(endpoint) as truck:
+        if how == "preempted":
+            foreground.Future = SlowFuture
         if how == "exit":
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
         if how == "close":
