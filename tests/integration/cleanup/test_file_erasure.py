@@ -19,7 +19,7 @@ from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.gateway import StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import copies, erasure, trash, trash_index
+from garbagetruck.cluster.handlers.file import copies, erasure, purging, trash, trash_index
 from garbagetruck.cluster.handlers.file.entries import open_root_trash
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettings
@@ -428,6 +428,7 @@ def count_calls(monkeypatch, owner, name):
 
 
 async def test_a_batch_shares_its_searches(root, leader, monkeypatch):
+    monkeypatch.setattr(purging.Purger, "run_time_slice", lambda *_: purging.PAUSE_S_MIN)  # a purge searches, too
     for number in range(60):
         await throw(leader, root, str(number))
     calls = [await call_for(leader, str(number), is_final=True) for number in range(30)]
