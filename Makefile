@@ -153,7 +153,7 @@ pins: $(DEVELOPMENT) ## resolve pyproject.toml again and write the requirements 
 
 clean: ## remove caches and builds
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
-	find cluster storage cli client chaos testing proto tests tools garbagetruck -name __pycache__ -type d -prune -exec rm -rf {} +
+	find cluster storage survey cli client chaos testing proto tests tools garbagetruck -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## remove the environment, too
 	rm -rf $(VENV)

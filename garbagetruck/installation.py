@@ -13,7 +13,7 @@ class MissingParts:
     """
 
     def find_spec(self, path: str, *_: object) -> None:
-        if path in {PACKAGE + each for each in ("chaos", "cli", "cluster", "storage", "testing")}:
+        if path in {PACKAGE + each for each in ("chaos", "cli", "cluster", "storage", "survey", "testing")}:
             raise ModuleNotFoundError(f"{path} is not part of garbagetruck-client; install garbagetruck-cluster")
 
 

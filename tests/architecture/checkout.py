@@ -13,7 +13,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 
-PRODUCT_FOLDERS = ("cluster", "storage", "cli", "client", "chaos", "testing")
+PRODUCT_FOLDERS = ("cluster", "storage", "survey", "cli", "client", "chaos", "testing")
 """Top-level folders that are imported as `garbagetruck.<folder>`."""
 
 SOURCE_FOLDERS = (*PRODUCT_FOLDERS, "docs", "garbagetruck", "examples", "proto", "tests", "tools")

@@ -5,7 +5,7 @@ import ast
 from tests.architecture.checkout import ROOT, handwritten_modules, syntax_of
 
 INFERS = "garbagetruck/base/kinds.py"
-PRODUCT = ("cli", "client", "cluster", "garbagetruck", "storage", "testing")
+PRODUCT = ("cli", "client", "cluster", "garbagetruck", "storage", "survey", "testing")
 TIMES = {"ttl", "ttl_ms", "renewed_ms", "deadline_ms"}
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.architecture.checkout import ROOT, handwritten_modules, statements, syntax_of
 
 FUNCTION_LINES_MAX = 60
-FOLDERS_THAT_USERS_RUN = ("cli", "client", "cluster", "garbagetruck", "storage", "testing")
+FOLDERS_THAT_USERS_RUN = ("cli", "client", "cluster", "garbagetruck", "storage", "survey", "testing")
 
 CALLS_WITH_EFFECTS = re.compile(
     r"_?(acquire|add|append|apply|clear|close|discard|extend|insert|next|open|pop|put|read|receive|release|remove|reset|send|set"

@@ -1,0 +1,88 @@
+"""Takes a first look at a place: finds the columns that name its files, and what mentions the other files.
+
+It has no earlier survey to compare with, so it cannot tell a file that has lost its row from one that never had any.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.choosing import choose_columns
+from garbagetruck.survey.rules.columns import Column, Text
+from garbagetruck.survey.rules.evidence import list_needles
+from garbagetruck.survey.rules.files import Files
+from garbagetruck.survey.rules.naming import Names, collect_names, find_highest_claims
+from garbagetruck.survey.rules.paths import fold_path, list_folders
+from garbagetruck.survey.rules.search import find_mentions
+from garbagetruck.survey.rules.tables import is_log
+
+Progress = Callable[[str, Text], None]
+"""Is told of each piece of text that has been read, and of the step that read it: `names` or `mentions`."""
+
+
+@dataclass(frozen=True, slots=True)
+class FirstLook:
+    """What the databases say of each file of a place."""
+
+    files: Files
+    columns: Mapping[Column, Names]
+    """The columns that are there to name files, and what they claim."""
+    claims: bytes
+    """The highest claim that those columns have of each file."""
+    mentions: Sequence[Column | None]
+    """For each file that they do not name, a column that mentions it. It is a log's only if no other table does."""
+    has_text: Mapping[str, bool]
+    """For each database's title, whether it has any value at all."""
+
+    def is_named(self, file: int) -> bool:
+        return claims.is_naming(self.claims[file])
+
+
+def take_first_look(files: Files, databases: Sequence[Database], progress: Progress = lambda *_: None) -> FirstLook:
+    """Read all text of the databases, after the place has been listed. Raise `SurveyError`."""
+    for database in databases:
+        database.catch_up()
+    by_title = {database.title: database for database in databases}
+    all_columns = sorted((column for database in databases for column in database.list_columns()), key=is_log)
+
+    def read(step: str) -> Iterator[Text]:
+        for title, columns in groupby(all_columns, lambda column: column.database):
+            for text in by_title[title].read(list(columns)):
+                progress(step, text)
+                yield text
+
+    found = collect_names(files, read("names"))
+    chosen = {column: found[column] for column in choose_columns(files, found)}
+    highest = find_highest_claims(len(files), chosen.values())
+    mentions: list[Column | None] = [None] * len(files)
+    for column in sorted(found, key=is_log):
+        for file in _list_held_files(files, found[column], highest):
+            if not (mentions[file] or claims.is_naming(highest[file])):
+                mentions[file] = column
+    is_open = (
+        not claims.is_naming(claim) and (not by or is_log(by)) for claim, by in zip(highest, mentions, strict=True)
+    )
+    wanted = ((file, list_needles(files.get_raw_path(file), None)) for file, each in enumerate(is_open) if each)
+    for file, column in find_mentions(wanted, lambda: read("mentions")):
+        mentions[file] = column
+    has_text = {
+        title: any(names.values for each, names in found.items() if each.database == title) for title in by_title
+    }
+    return FirstLook(files, chosen, highest, mentions, has_text)
+
+
+def _list_held_files(files: Files, names: Names, highest: bytes) -> Iterable[int]:
+    """Yield the files that a column fits in a way that a search for their names might not find."""
+    yield from (file for file, claim in enumerate(names.claims) if claim > claims.SHARED_ID)
+    for crowd in names.crowds:
+        # If rows name some files under an id, it is their owner's. Otherwise it is that of a row with a whole folder.
+        if crowd.claim == claims.SHARED_ID and not any(claims.is_naming(highest[file]) for file in crowd.files):
+            yield from crowd.files
+    if names.folders:
+        for file, claim in enumerate(highest):
+            if not claims.is_naming(claim) and not names.folders.isdisjoint(
+                list_folders(fold_path(files.get_raw_path(file)))
+            ):
+                yield file

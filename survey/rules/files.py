@@ -1,0 +1,55 @@
+"""The listing of a place, in arrays, because an object for each file would take several times the memory."""
+
+from array import array
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+
+class File(msgspec.Struct, frozen=True, gc=False):
+    """A file or an object, as a listing saw it."""
+
+    path: str
+    """Relative to the place. Bytes that are not UTF-8 are surrogates, as from `os.fsdecode`."""
+    size: int
+    modified_s: float
+    """When it was last written, as a Unix timestamp. It is infinite if the store leaves that in doubt."""
+    changed_s: float
+    """When it last changed in any way, which includes being moved or copied here. It is never before `modified_s`."""
+    version: int
+    """A signed number of 64 bits that differs once the file is replaced: from its modification time, or its ETag."""
+
+
+class Files:
+    """The files of one place, numbered from 0 in the order in which they were listed."""
+
+    def __init__(self, files: Iterable[File] = ()) -> None:
+        self._paths = bytearray()
+        self._starts = array("Q", [0])
+        self.sizes = array("q")
+        self.modified_s = array("d")
+        self.changed_s = array("d")
+        self._versions = array("q")
+        for file in files:
+            self._paths += file.path.encode(errors="surrogateescape")
+            self._starts.append(len(self._paths))
+            self.sizes.append(file.size)
+            self.modified_s.append(file.modified_s)
+            self.changed_s.append(file.changed_s)
+            self._versions.append(file.version)
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    def __getitem__(self, number: int) -> File:
+        times_s = self.modified_s[number], self.changed_s[number]
+        return File(self.get_path(number), self.sizes[number], *times_s, self._versions[number])
+
+    def __iter__(self) -> Iterator[File]:
+        return map(self.__getitem__, range(len(self)))
+
+    def get_path(self, number: int) -> str:
+        return self.get_raw_path(number).decode(errors="surrogateescape")
+
+    def get_raw_path(self, number: int) -> bytes:
+        return bytes(self._paths[self._starts[number] : self._starts[number + 1]])

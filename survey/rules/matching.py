@@ -1,0 +1,171 @@
+"""Decides which files one string names or holds.
+
+A string names a file if it is the file's path, ends with that path as a URL does, is a tail of the path, or is a long
+id in it. Where it fits several files it only holds them, unless it cannot fit them by chance. Prose names nothing.
+
+The cost of a string does not depend on how many files share its name. A large group of files is worked out once, and
+comes back as the same `Fit` afterwards.
+"""
+
+import re
+from array import array
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+
+import msgspec
+
+from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.files import Files
+from garbagetruck.survey.rules.index import Index
+from garbagetruck.survey.rules.paths import (
+    DEPTH_MAX,
+    ID_BYTES_MIN,
+    fold_path,
+    has_extension,
+    is_distinct,
+    list_folders,
+    list_ids,
+    take_tail,
+)
+from garbagetruck.survey.rules.spelling import strip_punctuation
+
+FEW_FILES_MAX = 12
+"""The most files that an id names. An id with more files is an owner's, and only holds them."""
+
+_SPACE = re.compile(rb"\s")
+_QUERY_OR_FRAGMENT = re.compile(rb"[?#]")
+_FOLDER_OF_A_ROW = re.compile(rb"/[^/]+/.+|/(?=.*[0-9])(?=.*[a-z]).{5,}", re.DOTALL)
+"""Matches a folder such as `/videos/17` or `/job-42`. A plain word or number is too common a value to stand for one."""
+
+
+class Fit(msgspec.Struct, frozen=True, eq=False, gc=False):
+    """The files of which a string makes the same claim."""
+
+    claim: int
+    files: Sequence[int]
+
+
+class Matcher:
+    """Matches strings with the files of one place."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._crowds: dict[bytes, Sequence[int]] = {b"": range(len(files))}
+        """The files that share a tail, if they are more than a few."""
+        self._longer_tails: dict[bytes, Index] = {}
+        """The files of such a crowd, by the tail that has one more segment."""
+        self._tail_fits: dict[tuple[bytes, bool], list[Fit]] = {}
+        self._id_fits: dict[bytes, list[Fit]] = {}
+
+    def match(self, string: bytes) -> list[Fit]:
+        """Return what a value, or one string of its JSON or array, claims."""
+        path = fold_path(string)
+        fits = self._match_path(path) + self._match_id(path)
+        if sign := _QUERY_OR_FRAGMENT.search(string):
+            fits += self._match_path(fold_path(string[: sign.start()]))
+        return fits
+
+    def match_folder(self, string: bytes) -> bytes:
+        """Return the folded path of the folder with which a string ends, or nothing if there is none."""
+        path = fold_path(string).removesuffix(b"/")
+        if not _SPACE.search(path.rpartition(b"/")[0]):
+            for segments in range(min(path.count(b"/"), DEPTH_MAX), 0, -1):
+                folder = take_tail(path, segments)
+                if any(self._spell(file).startswith(folder + b"/") for file in self._folders.find(folder)[:1]):
+                    return folder
+        return b""
+
+    def _spell(self, file: int) -> bytes:
+        return fold_path(self._files.get_raw_path(file))
+
+    # -- by a tail of the path -------------------------------------------------------------------------------------
+
+    def _match_path(self, value: bytes) -> list[Fit]:
+        tail, files = self._find_longest_tail(value)
+        if not tail or _SPACE.search(value, 0, len(value) - len(tail)):
+            return []
+        is_whole_value = tail == value
+        if len(files) <= FEW_FILES_MAX:
+            return self._judge_tail(tail, files, is_whole_value=is_whole_value)
+        if (tail, is_whole_value) not in self._tail_fits:
+            self._tail_fits[tail, is_whole_value] = self._judge_tail(tail, files, is_whole_value=is_whole_value)
+        return self._tail_fits[tail, is_whole_value]
+
+    def _find_longest_tail(self, value: bytes) -> tuple[bytes, Sequence[int]]:
+        """Return the longest tail of the value that is also a tail of some files, and those files."""
+        tail = b""
+        files = self._crowds[tail]
+        while len(tail) < len(value):
+            longer = value[value.rfind(b"/", 0, len(value) - len(tail)) :]
+            if not (fewer := self._crowds.get(longer)):
+                candidates = self._index_crowd(tail).find(longer) if tail in self._crowds else files
+                if len(candidates) == 1 and self._spell(candidates[0]) == value:  # by far the most common case
+                    return value, candidates
+                fewer = [file for file in candidates if self._spell(file).endswith(longer)]
+                if not fewer:
+                    break
+                if len(fewer) > FEW_FILES_MAX:
+                    fewer = self._crowds[longer] = array("I", fewer)
+            tail, files = longer, fewer
+        return tail, files
+
+    def _index_crowd(self, tail: bytes) -> Index:
+        if tail not in self._longer_tails:
+            segments = tail.count(b"/") + 1
+            entries = ((take_tail(self._spell(file), segments), file) for file in self._crowds[tail])
+            self._longer_tails[tail] = Index(entries)
+        return self._longer_tails[tail]
+
+    def _judge_tail(self, tail: bytes, files: Sequence[int], *, is_whole_value: bool) -> list[Fit]:
+        segments = tail.count(b"/")
+        fitting = files if is_whole_value else [file for file in files if self._spell(file) == tail]
+        fits = []
+        if len(fitting) < len(files) and segments > 1:  # the value and the path go on differently
+            fits.append(Fit(claims.HELD, files))
+        if len(fitting) == 1 or (fitting and is_distinct(tail)):
+            fits.append(Fit(claims.claim_by_tail(segments), fitting))
+        elif fitting:
+            fits.append(Fit(claims.SHARED_NAME if segments == 1 and is_whole_value else claims.HELD, fitting))
+        return fits
+
+    # -- by an id ----------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def _ids(self) -> Index:
+        return Index((word, file) for file in range(len(self._files)) for word in list_ids(self._spell(file)))
+
+    def _match_id(self, value: bytes) -> list[Fit]:
+        word = strip_punctuation(value)
+        if len(word) < ID_BYTES_MIN:
+            return []
+        if word in self._id_fits:
+            return self._id_fits[word]
+        candidates = self._ids.find(word)
+        if len(candidates) > FEW_FILES_MAX:
+            self._id_fits[word] = [Fit(claims.SHARED_ID, array("I", candidates))]
+            return self._id_fits[word]
+        fits = []
+        for file in candidates:
+            path = self._spell(file)
+            if (position := list_ids(path).get(word)) is not None:
+                is_prose = _SPACE.search(value) and not has_extension(value)
+                fits.append(Fit(claims.HELD if is_prose else claims.claim_by_id(position), (file,)))
+        return fits
+
+    # -- by a folder -------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def _folders(self) -> Index:
+        return Index(self._list_folders())
+
+    def _list_folders(self) -> Iterator[tuple[bytes, int]]:
+        """Yield each folder that a row may own, with one of its files."""
+        previous = b""
+        for file in range(len(self._files)):
+            path = self._spell(file)
+            for folder in list_folders(path):
+                if previous.startswith(folder + b"/"):
+                    break
+                if _FOLDER_OF_A_ROW.fullmatch(folder):
+                    yield folder, file
+            previous = path

@@ -1,0 +1,183 @@
+"""Brings the many spellings of a name to one, by undoing escapes and the differences of case and Unicode form.
+
+Names and text pass through the same functions, so decoding too much does no harm: a file that is called `a%20b.jpg`
+gets the spelling of every reference to it. `list_spellings` covers what cannot be undone without knowing the name.
+
+Each step splits the whole text with one pattern and looks the parts up in a table, so that no Python code runs for an
+escape or a letter that has been seen before.
+"""
+
+import codecs
+import html.entities
+import json
+import re
+import string
+import sys
+import unicodedata
+from collections.abc import Callable
+
+LAYERS_MAX = 16
+"""The most layers of escapes that are undone."""
+REMEMBERED_MAX = 20_000
+REMEMBERED_BYTES_MAX = 32
+
+_PERCENT = re.compile(rb"(%(?:[0-9a-fA-F]{2}|[uU][0-9a-fA-F]{4}))")
+_ENTITY = re.compile(rb"(&#?\w{1,32};)")
+_BACKSLASH = re.compile(
+    rb"""(\\\\{0,255}+(?:                          # each layer of JSON doubles the backslashes
+        U000[01][0-9a-fA-F]{4}
+      | [uU][dD][89abAB][0-9a-fA-F]{2} \\++ [uU][dD][c-fC-F][0-9a-fA-F]{2}  # a pair of surrogates
+      | [uU][0-9a-fA-F]{4}
+      | [uU]\{[0-9a-fA-F]{1,6}\}
+      | [xX][0-9a-fA-F]{2}
+      | 3[0-7]{2}(?:\\++2[0-7]{2}){1,3}            # a letter's UTF-8 in octal
+    ))""",
+    re.VERBOSE,
+)
+_NOT_ASCII = re.compile(rb"([\x80-\xff][\x80-\xff]*)")
+_NUMBER = re.compile(rb"[0-9a-fA-F]+")
+_HASH = re.compile(rb"[0-9a-fA-F]{2}[0-9a-fA-F-]{22}")
+_IS_SPECIAL = bytes(each in b"%&\\" or not chr(each).isascii() for each in range(256))
+
+_TO_LOWER_CASE = bytes(range(256)).lower()
+_PUNCTUATION = bytes(each for each in range(1, 128) if chr(each) not in string.ascii_letters + string.digits)
+"""Everything in ASCII but letters, digits and the NUL that separates values."""
+_SURROGATES = range(0xD800, 0xE000)
+_WINDOWS_1252 = "".join(bytes([each]).decode("cp1252", "ignore") or chr(each) for each in range(256))
+_FROM_LEGACY_BYTES = {first + each: _WINDOWS_1252[each] for first in (0, 0xDC00) for each in range(128, 256)}
+"""Reads a byte that is no UTF-8, or a control character of Latin-1, as Windows would."""
+
+
+def fold(text: bytes) -> bytes:
+    """Return the text without escapes, in lower case and in one Unicode form."""
+    if 1 not in text.translate(_IS_SPECIAL):
+        return text.lower()
+    return _FOLDED_LETTERS.replace_in(unescape(text)).lower()
+
+
+def squeeze(text: bytes) -> bytes:
+    """Return the folded text without spaces and punctuation, which every format writes in its own way."""
+    if 1 not in text.translate(_IS_SPECIAL):
+        return strip_punctuation(text)
+    return _SQUEEZED_LETTERS.replace_in(strip_punctuation(unescape(text)))
+
+
+def strip_punctuation(text: bytes) -> bytes:
+    """Squeeze a text that is folded already."""
+    return text.translate(_TO_LOWER_CASE, _PUNCTUATION)
+
+
+def unescape(text: bytes) -> bytes:
+    """Undo the escapes of URLs, HTML, JSON and programming languages, in any order and nesting."""
+    for _ in range(LAYERS_MAX):
+        before = text
+        for escapes in _ESCAPES:
+            text = escapes.replace_in(text)
+        if text == before:
+            break
+    return text
+
+
+def list_spellings(name: bytes) -> set[bytes]:
+    """Return what `squeeze` may make of this name, or part of a path, when it stands in some text."""
+    if _HASH.match(name):
+        name = name[2:]  # which a percent sign would swallow, as in `%MEDIA%3f2a…`
+    written = {name}
+    if not name.isascii():
+        text = name.decode(errors="surrogateescape")
+        written |= {
+            unicodedata.normalize(form, text).encode(errors="surrogateescape") for form in ("NFC", "NFD", "NFKC")
+        }
+        # An application that talks UTF-8 to a Latin-1 connection reads its names back, but others see them garbled.
+        written |= {codecs.charmap_decode(each, "strict", _WINDOWS_1252)[0].encode() for each in written}
+    if not (text := name.decode("latin-1")).isprintable():
+        written.add(json.dumps(text, ensure_ascii=False).encode("latin-1"))  # a line break becomes the letter n
+    # A backslash may turn the beginning of a name into an escape, as in `C:\ubad1.jpg`.
+    written.add(b"\\" + name.replace(b"/", b"\\"))
+    return set(map(squeeze, written))
+
+
+class _Replacements(dict[bytes, bytes]):
+    """What the matches of a pattern turn into. The pattern has one group, which spans it."""
+
+    def __init__(self, pattern: re.Pattern[bytes], convert: Callable[[bytes], bytes], mark: bytes = b"") -> None:
+        super().__init__()
+        self._pattern = pattern
+        self._convert = convert
+        self._mark = mark
+        """The sign with which each match begins, or none if the matches are not ASCII."""
+
+    def replace_in(self, text: bytes) -> bytes:
+        has_none = self._mark not in text if self._mark else text.isascii()
+        if has_none:
+            return text
+        parts = self._pattern.split(text)
+        parts[1::2] = map(self.__getitem__, parts[1::2])
+        return b"".join(parts)
+
+    def __missing__(self, match: bytes) -> bytes:
+        converted = self._convert(match)
+        if len(self) == REMEMBERED_MAX:
+            self.clear()
+        if len(match) <= REMEMBERED_BYTES_MAX:
+            self[match] = converted
+        return converted
+
+
+def _decode_percent(escape: bytes) -> bytes:
+    return b"\\" + escape[1:] if escape[1] in b"uU" else _encode_bytes([int(escape[1:], 16)])
+
+
+def _decode_entity(escape: bytes) -> bytes:
+    name = escape[1:-1].decode()
+    if not name.startswith("#"):
+        known = html.entities.html5
+        return (known.get(f"{name};") or known.get(f"{name.lower()};") or f"&{name};").encode()
+    try:
+        point = int(name[2:], 16) if name[1] in "xX" else int(name[1:])  # noqa: FURB166  # the prefix is no `0x`
+    except ValueError:
+        return escape
+    return b"\\u%04x" % point if point in _SURROGATES else _encode_character(point) or escape
+
+
+def _decode_backslash(escape: bytes) -> bytes:
+    kind = escape.lstrip(b"\\")[0]
+    if kind not in b"uUxX":
+        return _encode_bytes([int(each, 8) for each in _NUMBER.findall(escape)])
+    numbers = [int(each, 16) for each in _NUMBER.findall(escape)]
+    if kind in b"xX":
+        return _encode_bytes(numbers)
+    if len(numbers) > 1:
+        return "".join(map(chr, numbers)).encode("utf-16", "surrogatepass").decode("utf-16").encode()
+    return _encode_character(numbers[0]) or escape
+
+
+def _encode_bytes(numbers: list[int]) -> bytes:
+    return bytes(numbers).replace(b"\0", b" ")  # a NUL would end the value
+
+
+def _encode_character(point: int) -> bytes:
+    """Return the UTF-8 of a code point, or nothing if it has none. Python writes a stray byte as a low surrogate."""
+    if point > sys.maxunicode:
+        return b""
+    try:
+        return chr(point).replace("\0", " ").encode(errors="surrogateescape")
+    except UnicodeEncodeError:
+        return b""
+
+
+def _fold_letters(run: bytes) -> bytes:
+    text = run.decode(errors="surrogateescape")
+    if not text.isprintable():
+        text = text.translate(_FROM_LEGACY_BYTES)
+    # Going through upper case joins the letters that share a capital, such as the Turkish dotless i and the usual one.
+    return unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", text).upper().casefold()).encode()
+
+
+_ESCAPES = (
+    _Replacements(_PERCENT, _decode_percent, b"%"),
+    _Replacements(_ENTITY, _decode_entity, b"&"),
+    _Replacements(_BACKSLASH, _decode_backslash, b"\\"),
+)
+_FOLDED_LETTERS = _Replacements(_NOT_ASCII, _fold_letters)
+_SQUEEZED_LETTERS = _Replacements(_NOT_ASCII, lambda run: strip_punctuation(_fold_letters(run)))

@@ -1,0 +1,75 @@
+"""Takes a survey with known columns: which files do rows name, and which have lost their rows.
+
+The place must be listed before the database is read. An application commits a row after it has written the file, so a
+file whose row is about to come is then at worst a file that was never named.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.errors import Failure, SurveyError
+from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.evidence import Evidence, Sighting, list_needles, may_go_unnamed
+from garbagetruck.survey.rules.files import Files
+from garbagetruck.survey.rules.naming import collect_names
+from garbagetruck.survey.rules.query import match_query
+from garbagetruck.survey.rules.search import find_mentions
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Declared:
+    """What a declaration tells a survey of one database."""
+
+    columns: Sequence[str] = ()
+    """The labels of the columns that name files."""
+    query: str = ""
+    ignore: Sequence[str] = ()
+    unnamed: Sequence[str] = ()
+
+    def keeps_evidence_of(self, earlier: Declared) -> bool:
+        """Return False if a file may look dropped only because the declaration has changed."""
+        return self.query == earlier.query and set(self.columns) >= set(earlier.columns)
+
+
+class Suspect(NamedTuple):
+    """A file that no value needs, and that may go unless the database mentions it."""
+
+    file: int
+    evidence: Evidence | None
+
+
+def take_survey(files: Files, database: Database, declared: Declared) -> Sighting:
+    """Read the declared columns and the query, and match them with the files. Raise `SurveyError`."""
+    database.catch_up()
+    known = {column.label: column for column in database.list_columns()}
+    if unknown := [each for each in declared.columns if each not in known]:
+        problem = f"{database.title} has no column {unknown[0]} that can hold text"
+        raise SurveyError(Failure.NOT_FOUND, problem, "correct `columns`; `garbagetruck scan` finds the right ones")
+    names = collect_names(files, database.read([known[each] for each in declared.columns]))
+    by_query = match_query(files, database.run_query(declared.query)) if declared.query else ()
+    return Sighting(files, names, by_query)
+
+
+def find_suspects(
+    sighting: Sighting, declared: Declared, recall: Callable[[str], Evidence | None]
+) -> Iterator[Suspect]:
+    """Yield the files that may go. `recall` returns what earlier surveys have seen of a path."""
+    files = sighting.files
+    for file in sighting.list_files_without_name():
+        listed = files[file]
+        earlier = recall(listed.path)
+        if earlier and not earlier.is_of(listed):
+            earlier = None
+        if (earlier or may_go_unnamed(listed.path, declared.unnamed)) and not sighting.is_needed(file, earlier):
+            yield Suspect(file, earlier)
+
+
+def search_database(
+    files: Files, suspects: Sequence[Suspect], database: Database, declared: Declared
+) -> dict[int, Column]:
+    """Return the suspects that any column mentions, each with such a column. Raise `SurveyError`."""
+    columns = [each for each in database.list_columns() if not each.is_ignored(declared.ignore)]
+    wanted = ((file, list_needles(files.get_raw_path(file), evidence)) for file, evidence in suspects)
+    return dict(find_mentions(wanted, lambda: database.read(columns)))
