@@ -25,7 +25,7 @@ _PERCENT = re.compile(rb"(%(?:[0-9a-fA-F]{2}|[uU][0-9a-fA-F]{4}))")
 _ENTITY = re.compile(rb"(&#?\w{1,32};)")
 _BACKSLASH = re.compile(
     rb"""(\\\\{0,255}+(?:                          # each layer of JSON doubles the backslashes
-        U000[01][0-9a-fA-F]{4}
+        U000[0-3eE][0-9a-fA-F]{4}
       | [uU][dD][89abAB][0-9a-fA-F]{2} \\++ [uU][dD][c-fC-F][0-9a-fA-F]{2}  # a pair of surrogates
       | [uU][0-9a-fA-F]{4}
       | [uU]\{[0-9a-fA-F]{1,6}\}
@@ -42,6 +42,7 @@ _IS_SPECIAL = bytes(each in b"%&\\" or not chr(each).isascii() for each in range
 _TO_LOWER_CASE = bytes(range(256)).lower()
 _PUNCTUATION = bytes(each for each in range(1, 128) if chr(each) not in string.ascii_letters + string.digits)
 """Everything in ASCII but letters, digits and the NUL that separates values."""
+_UNICODE_FORMS = ("NFC", "NFD", "NFKC", "NFKD")
 _SURROGATES = range(0xD800, 0xE000)
 _WINDOWS_1252 = "".join(bytes([each]).decode("cp1252", "ignore") or chr(each) for each in range(256))
 _FROM_LEGACY_BYTES = {first + each: _WINDOWS_1252[each] for first in (0, 0xDC00) for each in range(128, 256)}
@@ -85,9 +86,7 @@ def list_spellings(name: bytes) -> set[bytes]:
     written = {name}
     if not name.isascii():
         text = name.decode(errors="surrogateescape")
-        written |= {
-            unicodedata.normalize(form, text).encode(errors="surrogateescape") for form in ("NFC", "NFD", "NFKC")
-        }
+        written |= {unicodedata.normalize(form, text).encode(errors="surrogateescape") for form in _UNICODE_FORMS}
         # An application that talks UTF-8 to a Latin-1 connection reads its names back, but others see them garbled.
         written |= {codecs.charmap_decode(each, "strict", _WINDOWS_1252)[0].encode() for each in written}
     if not (text := name.decode("latin-1")).isprintable():
@@ -171,7 +170,7 @@ def _fold_letters(run: bytes) -> bytes:
     if not text.isprintable():
         text = text.translate(_FROM_LEGACY_BYTES)
     # Going through upper case joins the letters that share a capital, such as the Turkish dotless i and the usual one.
-    return unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", text).upper().casefold()).encode()
+    return unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", text.upper()).casefold()).encode()
 
 
 _ESCAPES = (

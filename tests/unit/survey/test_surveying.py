@@ -1,0 +1,99 @@
+"""Only evidence deletes, and a mention spares (I19)."""
+
+import pytest
+
+from garbagetruck.survey.errors import SurveyError
+from garbagetruck.survey.surveying import Declared, find_suspects, search_database, take_survey
+from tests.unit.survey.places import Rows, list_files
+
+KEYS = Declared(columns=["photos.key"])
+LONG = "3f2a9c0d5e7b41c8a6d2f0e1b3c4d5e6"
+
+
+def find_garbage(paths, before, after, declared=KEYS, version=1):
+    """Survey twice, and return the files that may go. The files have this `version` the second time."""
+    first = take_survey(list_files(*paths), before, declared)
+    remembered = {path: first.find_evidence(file) for file, path in enumerate(paths)}
+    files = list_files(*paths, version=version)
+    suspects = list(find_suspects(take_survey(files, after, declared), declared, remembered.get))
+    mentioned = search_database(files, suspects, after, declared)
+    return {paths[each.file] for each in suspects if each.file not in mentioned}
+
+
+def have(*keys, **others):
+    return Rows({"photos.key": keys, **{label.replace("__", "."): values for label, values in others.items()}})
+
+
+def test_only_the_file_that_lost_its_row_goes():
+    paths = ["up/a.jpg", "up/b.jpg", "up/never.jpg"]
+    assert find_garbage(paths, have("up/a.jpg", "up/b.jpg"), have("up/a.jpg")) == {"up/b.jpg"}
+
+
+def test_evidence_ends_when_the_file_is_replaced():
+    assert not find_garbage(["up/a.jpg"], have("up/a.jpg"), have(), version=2)
+
+
+def test_file_that_was_only_held_has_no_evidence():
+    assert not find_garbage(["up/a.jpg", "old/a.jpg"], have("a.jpg"), have())
+
+
+def test_evidence_ends_when_the_declaration_loses_a_column_or_changes_its_query():
+    both = Declared(columns=["photos.key", "users.avatar"])
+    assert both.keeps_evidence_of(KEYS)
+    assert not KEYS.keeps_evidence_of(both)
+    assert not Declared(columns=KEYS.columns, query="SELECT 1").keeps_evidence_of(KEYS)
+
+
+@pytest.mark.parametrize(
+    ("path", "key", "text", "goes"),
+    [
+        ("up/a.jpg", "up/a.jpg", '{"src": "\\/up\\/a.jpg"}', False),
+        ("up/a.jpg", "up/a.jpg", "old/a.jpg", True),
+        ("up/a.jpg", "a.jpg", "old/a.jpg", False),
+        (f"up/{LONG}.jpg", f"up/{LONG}.jpg", f"see {LONG}.jpg", False),
+        (f"up/{LONG}/a.jpg", LONG, f"/api/files?id={LONG}", False),
+    ],
+)
+def test_search_is_for_what_the_value_matched_and_for_a_distinct_base_name(path, key, text, goes):
+    assert bool(find_garbage([path], have(key), have(revisions__content=[text]))) is goes
+
+
+@pytest.mark.parametrize("pattern", ["admin_log", "*_log", "admin_log.message"])
+def test_ignored_mention_spares_nothing(pattern):
+    declared = Declared(columns=KEYS.columns, ignore=[pattern])
+    after = have(admin_log__message=["deleted up/a.jpg"], drafts__body=["see up/b.jpg"])
+    assert find_garbage(["up/a.jpg", "up/b.jpg"], have("up/a.jpg", "up/b.jpg"), after, declared) == {"up/a.jpg"}
+
+
+@pytest.mark.parametrize(
+    ("unnamed", "going"), [("up", {"up/a.jpg"}), ("up/", {"up/a.jpg"}), ("*", {"up/a.jpg", "upper/c.jpg"})]
+)
+def test_unnamed_lets_go_what_nothing_mentions(unnamed, going):
+    rows = have(pages__body=["b.jpg"])
+    declared = Declared(columns=KEYS.columns, unnamed=[unnamed])
+    assert find_garbage(["up/a.jpg", "up/b.jpg", "upper/c.jpg"], rows, rows, declared) == going
+
+
+def test_column_that_changes_to_bare_names_keeps_its_files():
+    paths = ["up/a.jpg", "thumbs/a.jpg", "up/b.jpg"]
+    assert not find_garbage(paths, have("up/a.jpg", "up/b.jpg"), have("a.jpg", "b.jpg"))
+
+
+@pytest.mark.parametrize(("label", "goes"), [("users.avatar", False), ("photos.title", True)])
+def test_shared_bare_name_holds_unless_its_table_has_the_paths(label, goes):
+    declared = Declared(columns=["photos.key", label])
+    before = Rows({"photos.key": ["up/a.jpg"], label: ["a.jpg"]})
+    after = Rows({"photos.key": [], label: ["a.jpg"]})
+    assert bool(find_garbage(["up/a.jpg", "thumbs/a.jpg"], before, after, declared)) is goes
+
+
+def test_query_gives_evidence_and_holds():
+    paths = ["videos/1/a.ts", "videos/2/a.ts", "videos/3/a.ts", "videos/4/a.ts"]
+    before = Rows({}, by_query=["videos/1/*", "videos/2/*", "videos/3/*"])
+    after = Rows({"pages.body": ["/videos/3/index.m3u8"]}, by_query=["videos/1/*"])
+    assert find_garbage(paths, before, after, Declared(query="SELECT")) == {"videos/2/a.ts"}
+
+
+def test_column_that_is_gone_voids_the_survey():
+    with pytest.raises(SurveyError, match=r"app has no column photos\.key"):
+        take_survey(list_files("a.jpg"), Rows({"photos.path": ["a.jpg"]}), KEYS)
