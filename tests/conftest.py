@@ -71,6 +71,7 @@ _ORDER = (
     "end_to_end",
     "deploy",
     "hosts",
+    "applications",
     "integration",
     "contract",
     "released",

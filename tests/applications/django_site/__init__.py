@@ -1,0 +1,1 @@
+"""A Django site with thumbnails, and with two kinds of history."""

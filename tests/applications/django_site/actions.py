@@ -1,0 +1,105 @@
+"""What the users of the Django site do. Nothing here ever removes a file."""
+
+import reversion
+from django.contrib.admin.models import ADDITION, DELETION, LogEntry
+from django.contrib.auth.models import User
+from easy_thumbnails.alias import aliases
+from easy_thumbnails.files import get_thumbnailer
+from reversion.models import Version
+
+from tests.applications import django_project
+from tests.applications.django_project import make_document, make_picture, make_title
+from tests.applications.django_site.models import Album, Article, Contract, Photo
+
+
+def fill():
+    django_project.create_tables("django_site")
+    User.objects.create(username="editor", is_superuser=True)
+    albums = [Album.objects.create(title=f"Summer {2020 + number}") for number in range(10)]
+    for number in range(50):
+        _add_photo(albums[number % len(albums)], number)
+    for number in range(20):
+        _add_contract(number)
+        _add_article(100 + number)
+    with reversion.create_revision():
+        embedded = Photo.objects.earliest("id").image["large"]
+        Article.objects.create(text=f'<p>Look: <img src="{embedded.url}"></p>', attachment=make_document(99))
+
+
+def replace():
+    for photo in Photo.objects.order_by("id")[10:14]:
+        photo.image = make_picture(200 + photo.pk)
+        photo.save()
+        _show(photo)
+    for contract in Contract.objects.order_by("id")[:3]:
+        contract.scan = make_document(300 + contract.pk)
+        contract.save()
+    for article in Article.objects.order_by("id")[:3]:
+        with reversion.create_revision():
+            article.attachment = make_document(400 + article.pk)
+            article.save()
+
+
+def delete():
+    for photo in Photo.objects.order_by("id")[1:4]:
+        LogEntry.objects.log_actions(User.objects.get().pk, [photo], DELETION)
+        photo.delete()
+    for row in (*Contract.objects.order_by("id")[5:7], *Article.objects.order_by("id")[5:7]):
+        row.delete()
+
+
+def cascade():
+    Album.objects.latest("id").delete()
+
+
+def delete_by_sql():
+    for row in (*Photo.objects.order_by("-id")[:2], Contract.objects.latest("id"), Article.objects.order_by("id")[8]):
+        django_project.delete_by_sql(row)
+
+
+def roll_back():
+    with django_project.rolled_back():
+        _add_photo(Album.objects.earliest("id"), 500)
+        _add_contract(502)
+        _add_article(504)
+
+
+def revert():
+    """Bring back the first version of every contract and article, also of the deleted ones."""
+    for record in Contract.history.filter(history_type="+"):
+        record.instance.save()
+    for version in Version.objects.get_for_model(Article).order_by("-id"):
+        version.revert()
+
+
+def list_needed():
+    needed = {record.instance.scan.name: "history" for record in Contract.history.all()}
+    needed |= {each.field_dict["attachment"].name: "history" for each in Version.objects.get_for_model(Article)}
+    needed |= {contract.scan.name: "row" for contract in Contract.objects.all()}
+    needed |= {article.attachment.name: "row" for article in Article.objects.all()}
+    for photo in Photo.objects.all():
+        needed[photo.image.name] = "row"
+        for options in aliases.all().values():
+            needed[get_thumbnailer(photo.image).get_thumbnail_name(options)] = "derived"
+    return needed
+
+
+def _add_photo(album, number):
+    photo = Photo.objects.create(album=album, title=make_title(number), image=make_picture(number))
+    LogEntry.objects.log_actions(User.objects.get().pk, [photo], ADDITION)
+    _show(photo)
+
+
+def _show(photo):
+    for options in aliases.all().values():
+        photo.image.get_thumbnail(options)
+
+
+def _add_contract(number):
+    scan = make_document(number)
+    Contract.objects.create(uploaded_as=scan.name, scan=scan)
+
+
+def _add_article(number):
+    with reversion.create_revision():
+        Article.objects.create(text=f"All about {make_title(number)}.", attachment=make_document(number))

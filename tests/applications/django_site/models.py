@@ -1,0 +1,31 @@
+"""Photos have thumbnails, contracts have django-simple-history, and articles have django-reversion."""
+
+import reversion
+from django.db import models
+from easy_thumbnails.fields import ThumbnailerImageField
+from simple_history.models import HistoricalRecords
+
+
+class Album(models.Model):
+    title = models.CharField(max_length=100)
+
+
+class Photo(models.Model):
+    album = models.ForeignKey(Album, on_delete=models.CASCADE)
+    title = models.CharField(max_length=100)
+    image = ThumbnailerImageField(upload_to="photos/%Y/%m")
+
+    def __str__(self):
+        return self.image.name
+
+
+class Contract(models.Model):
+    uploaded_as = models.CharField(max_length=100)
+    scan = models.FileField(upload_to="contracts")
+    history = HistoricalRecords()
+
+
+@reversion.register
+class Article(models.Model):
+    text = models.TextField()
+    attachment = models.FileField(upload_to="attachments")

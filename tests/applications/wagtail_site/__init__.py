@@ -1,0 +1,1 @@
+"""A Wagtail site with images, documents, and pages that have a file of their own."""
