@@ -1,0 +1,61 @@
+"""Opens a database by its address. A reader and its driver are imported only when an address needs them."""
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.errors import Failure, SurveyError
+
+lazy from garbagetruck.survey.databases.mysql.reader import open_mysql
+lazy from garbagetruck.survey.databases.postgres import open_postgres
+lazy from garbagetruck.survey.databases.sqlite.address import spell_address
+lazy from garbagetruck.survey.databases.sqlite.reader import open_sqlite
+
+_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?:(.*)", re.DOTALL)
+"""SQLAlchemy names its driver after a plus sign, which means nothing here."""
+_PLAIN_PATH = re.compile(r"[\w./~-]*[./][\w./~-]+")
+"""A path that cannot be another kind of address, with a password in it."""
+
+
+def open_database(dsn: str) -> Database:
+    """Connect to the database at this address. The caller closes it. Raise `SurveyError`."""
+    found = _SCHEME.fullmatch(dsn)
+    scheme, rest = (found[1].lower(), found[2]) if found else ("", "")
+    match scheme:
+        case "postgresql" | "postgres" | "postgis":
+            with _needing("asyncpg", extra="postgres"):
+                return open_postgres(f"{'postgresql' if scheme == 'postgis' else scheme}:{rest}")
+        case "mysql" | "mysql2" | "mariadb" | "trilogy":
+            with _needing("pymysql", extra="mysql"):
+                return open_mysql(f"mysql:{rest}")
+        case "sqlite" | "sqlite3":
+            return open_sqlite(f"{scheme}:{rest}")
+        case _:
+            raise _explain_unknown_address(dsn)
+
+
+@contextmanager
+def _needing(driver: str, *, extra: str) -> Iterator[None]:
+    try:
+        yield
+    except ImportError as error:
+        remedy = f"install it with `pip install 'garbagetruck-cluster[{extra}]'`"
+        if isinstance(error, ModuleNotFoundError) and error.name == driver:
+            raise SurveyError(Failure.MISSING_LIBRARY, f"this database needs the library {driver}", remedy) from error
+        raise SurveyError(Failure.BROKEN_LIBRARY, f"{driver} cannot be imported: {error}", remedy) from error
+
+
+def _explain_unknown_address(dsn: str) -> SurveyError:
+    """Return the error for an address without a known scheme. It shows only a path, since the rest may be secret."""
+    remedy = "write postgresql://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE or sqlite:FILE"
+    if not dsn:
+        return SurveyError(Failure.SETTINGS, "the database's address is empty", remedy)
+    if dsn[0] in "\"' \t\n":
+        return SurveyError(Failure.SETTINGS, "the database's address begins with a quote or a space", "leave that out")
+    path = dsn.removeprefix("file:")
+    if _PLAIN_PATH.fullmatch(path) or os.path.isfile(path):  # noqa: PTH113  # the text may be no path at all
+        remedy = f"for an SQLite file, write {spell_address(path)}"
+        return SurveyError(Failure.SETTINGS, f"{dsn} is a path, and not the address of a database", remedy)
+    return SurveyError(Failure.SETTINGS, "the address is not that of PostgreSQL, MySQL, MariaDB or SQLite", remedy)

@@ -1,0 +1,1 @@
+"""Reads an SQLite file, without creating or changing any file."""
