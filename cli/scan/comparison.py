@@ -32,9 +32,11 @@ from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thin
 from garbagetruck.cli.scan.linked import LinkedThings
 from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.only_places import OnlyPlaces
-from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
+from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Cleanup, Inspection, Standing, TargetStanding, Truck
+from garbagetruck.survey.places.folder import LINK
+from garbagetruck.survey.places.interface import Skipped
 
 Advance = Callable[[int], None]
 """A progress callback, which receives the number of rows that were just processed."""
@@ -125,7 +127,7 @@ class Comparison:
         For skipped symbolic links, also find out whether the cluster tracks or keeps them.
         """
         for each in skipped:
-            self.inventory.record_skipped_entry(*each)
+            self.inventory.record_skipped_entry(each.name, each.why)
         links = [Row(0, each.name) for each in skipped if each.why == LINK]
         self._links += [each.name for each in links]
         answers = await truck.inspect_targets(list(map(self._template.fill, links)))

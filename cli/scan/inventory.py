@@ -20,8 +20,6 @@ from garbagetruck.base.printing import printable
 
 SAMPLES_MAX = 5
 MENTIONS_MAX = 1_000
-RESERVED_PREFIX = ".garbagetruck-"
-"""The prefix of the names of GarbageTruck's own files, such as locks and the trash."""
 EVERYTHING = ""
 """The key of the top folder, which contains all scanned things."""
 OUTSIDE = "/"
@@ -99,11 +97,6 @@ def parent_folders(key: str) -> Iterator[str]:
     while key:
         key = key.rpartition("/")[0]
         yield key
-
-
-def is_internal_file(name: str) -> bool:
-    """Return True if the name is one of GarbageTruck's own files, or is inside one of its folders."""
-    return f"/{RESERVED_PREFIX}" in f"/{name}"
 
 
 class Inventory:

@@ -12,7 +12,7 @@ from typing import Self
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, ThingClass, parent_folders
-from garbagetruck.cli.scan.links import LinkTracer
+from garbagetruck.survey.places.links import LinkTracer
 
 FILE = "file:"
 """The beginning of a `file` handler's targets."""

@@ -3,26 +3,17 @@
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple, override
+from typing import override
 
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.scan.inventory import is_internal_file
+from garbagetruck.survey.places.interface import Skipped, is_internal_file
 
-LINK = "a symbolic link"
-"""The reason that is reported for skipping a symbolic link."""
 UNCHANGED = -math.inf
 """The modification time to report for a thing that is known to exist, when its real time does not matter."""
 
 
 class ScanError(Exception):
     """Raised when a scan cannot continue. The message gives the problem and the remedy."""
-
-
-class Skipped(NamedTuple):
-    """An entry that the scan skips because no cleanup can delete it, such as a symbolic link or a mount point."""
-
-    name: str
-    why: str
 
 
 class Store:

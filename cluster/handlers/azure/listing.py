@@ -21,15 +21,9 @@ from garbagetruck.cluster.handlers.azure.account import (
     parse_connection_string,
 )
 from garbagetruck.cluster.handlers.azure.answers import is_blob_listing
-from garbagetruck.cluster.handlers.listing import (
-    CONNECT_TIMEOUT_S,
-    Failure,
-    ListedObject,
-    Lister,
-    ListingError,
-    Page,
-    explain_failed_imports,
-)
+from garbagetruck.cluster.handlers.listing import CONNECT_TIMEOUT_S, explain_failed_imports
+from garbagetruck.survey.errors import Failure, SurveyError
+from garbagetruck.survey.places.lister import ListedObject, Lister, Page
 
 if TYPE_CHECKING:
     from azure.core.exceptions import HttpResponseError
@@ -73,7 +67,7 @@ def open_lister(bucket: str, endpoint_url: str) -> Lister:
 
 
 def _find_account(endpoint_url: str) -> Account:
-    """Return the account that --endpoint-url names, or else the variables. Raise `ListingError` if there is none.
+    """Return the account that --endpoint-url names, or else the variables. Raise `SurveyError` if there is none.
 
     The secret of a connection string is used only for that string's own endpoint.
     """
@@ -82,13 +76,13 @@ def _find_account(endpoint_url: str) -> Account:
             account = parse_connection_string(connection_string)
         except AccountError as error:
             remedy = "correct it, or name the account by AZURE_STORAGE_ACCOUNT instead"
-            raise ListingError(Failure.SETTINGS, f"AZURE_STORAGE_CONNECTION_STRING {error.problem}", remedy) from None
+            raise SurveyError(Failure.SETTINGS, f"AZURE_STORAGE_CONNECTION_STRING {error.problem}", remedy) from None
         if endpoint_url.rstrip("/") in ("", account.url):
             return account
     name = os.environ.get("AZURE_STORAGE_ACCOUNT", "")
     if not (endpoint_url or name):
         remedy = "set AZURE_STORAGE_CONNECTION_STRING or AZURE_STORAGE_ACCOUNT, or give the account's --endpoint-url"
-        raise ListingError(Failure.SETTINGS, "no storage account is named", remedy)
+        raise SurveyError(Failure.SETTINGS, "no storage account is named", remedy)
     url = endpoint_url or f"https://{name}.blob.core.windows.net"
     key = os.environ.get("AZURE_STORAGE_KEY", "")
     sas = os.environ.get("AZURE_STORAGE_SAS_TOKEN", "")
@@ -99,7 +93,7 @@ def _find_account(endpoint_url: str) -> Account:
         return parse_connection_string(";".join(map("=".join, settings.items())))
     except AccountError as error:
         remedy = "check --endpoint-url, AZURE_STORAGE_ACCOUNT, and AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN"
-        raise ListingError(Failure.SETTINGS, f"the account {error.problem}", remedy) from None
+        raise SurveyError(Failure.SETTINGS, f"the account {error.problem}", remedy) from None
 
 
 class AzureLister:
@@ -131,32 +125,32 @@ class AzureLister:
 
     @contextmanager
     def _convert_errors(self) -> Iterator[None]:
-        """Turn an error from the library into a `ListingError`. Its cause is dropped, because it may quote a secret."""
+        """Turn an error from the library into a `SurveyError`. Its cause is dropped, because it may quote a secret."""
         from azure.core import exceptions
 
         try:
             yield
         except exceptions.DecodeError, AttributeError, SyntaxError, TypeError, ValueError:
             # The library raises Python's own errors for a listing that is cut off or malformed.
-            raise ListingError(Failure.INVALID_ANSWER, "the response is not a container listing", _ENDPOINT) from None
+            raise SurveyError(Failure.INVALID_ANSWER, "the response is not a container listing", _ENDPOINT) from None
         except exceptions.AzureError as error:
             if isinstance(error, exceptions.HttpResponseError) and error.status_code:
                 raise self._explain_refusal(error, error.status_code) from None
             if isinstance(error, exceptions.ClientAuthenticationError):  # nobody is logged in
-                raise ListingError(Failure.PERMISSION, self._summarize(error), _CREDENTIALS) from None
-            raise ListingError(Failure.UNREACHABLE, self._summarize(error), _ENDPOINT) from None
+                raise SurveyError(Failure.PERMISSION, self._summarize(error), _CREDENTIALS) from None
+            raise SurveyError(Failure.UNREACHABLE, self._summarize(error), _ENDPOINT) from None
 
-    def _explain_refusal(self, error: HttpResponseError, status: int) -> ListingError:
+    def _explain_refusal(self, error: HttpResponseError, status: int) -> SurveyError:
         code = getattr(error, "error_code", None)  # a text, or a member of an enumeration
         problem = f"{getattr(code, 'value', code) or status}: {self._summarize(error)}"
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             remedy = f"{_CREDENTIALS}; a login needs the role Storage Blob Data Reader, and a token the permission `l`"
-            return ListingError(Failure.PERMISSION, problem, remedy)
+            return SurveyError(Failure.PERMISSION, problem, remedy)
         if status == HTTPStatus.NOT_FOUND:
-            return ListingError(Failure.NOT_FOUND, problem, "check the container's name, and the account")
+            return SurveyError(Failure.NOT_FOUND, problem, "check the container's name, and the account")
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            return ListingError(Failure.UNREACHABLE, problem, "try again later")
-        return ListingError(Failure.REFUSED, problem, _ENDPOINT)
+            return SurveyError(Failure.UNREACHABLE, problem, "try again later")
+        return SurveyError(Failure.REFUSED, problem, _ENDPOINT)
 
     def _summarize(self, error: Exception) -> str:
         """Return the first line of an error, without the account's secrets."""
@@ -177,4 +171,5 @@ def _describe_blob(blob: BlobProperties) -> ListedObject:
     metadata = {name.lower(): str(value).lower() for name, value in (blob.metadata or {}).items()}
     is_folder = metadata.get("hdi_isfolder") == "true"
     modified: datetime | None = blob.last_modified
-    return ListedObject(blob.name, blob.size, None if modified is None else modified.timestamp(), is_folder)
+    modified_s = None if modified is None else modified.timestamp()
+    return ListedObject(blob.name, blob.size, modified_s, blob.etag or "", is_folder)

@@ -15,15 +15,9 @@ lazy from botocore import exceptions
 lazy from botocore.parsers import ResponseParserError
 
 from garbagetruck.base.object_stores import S3
-from garbagetruck.cluster.handlers.listing import (
-    CONNECT_TIMEOUT_S,
-    Failure,
-    ListedObject,
-    Lister,
-    ListingError,
-    Page,
-    explain_failed_imports,
-)
+from garbagetruck.cluster.handlers.listing import CONNECT_TIMEOUT_S, explain_failed_imports
+from garbagetruck.survey.errors import Failure, SurveyError
+from garbagetruck.survey.places.lister import ListedObject, Lister, Page
 
 BUCKET_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,253}[A-Za-z0-9]")
 
@@ -60,9 +54,9 @@ class S3Lister:
             page = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, MaxKeys=objects_max, **continuation)
         # botocore parses an empty body, a web page or a list of buckets as a listing without objects.
         if not page.get("Name"):
-            raise ListingError(Failure.INVALID_ANSWER, "the response is not a bucket listing", _ENDPOINT)
+            raise SurveyError(Failure.INVALID_ANSWER, "the response is not a bucket listing", _ENDPOINT)
         objects = [
-            ListedObject(each.get("Key", ""), each.get("Size"), each.get("LastModified"))
+            ListedObject(each.get("Key", ""), each.get("Size"), each.get("LastModified"), each.get("ETag", ""))
             for each in page.get("Contents", ())
         ]
         next_token = page.get("NextContinuationToken", "") if page.get("IsTruncated") else None
@@ -101,34 +95,34 @@ def _parse_timestamp(text: str) -> float | None:
 
 @contextmanager
 def _convert_errors() -> Iterator[None]:
-    """Turn an error from botocore into a `ListingError`."""
+    """Turn an error from botocore into a `SurveyError`."""
     try:
         yield
     except exceptions.ClientError as error:
         raise _explain_refusal(error.response) from error
     except exceptions.SSLError as error:
         remedy = f"set AWS_CA_BUNDLE to the store's CA certificate, or {_ENDPOINT}"
-        raise ListingError(Failure.UNREACHABLE, str(error), remedy) from error
+        raise SurveyError(Failure.UNREACHABLE, str(error), remedy) from error
     except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
-        raise ListingError(Failure.UNREACHABLE, str(error), _ENDPOINT) from error
+        raise SurveyError(Failure.UNREACHABLE, str(error), _ENDPOINT) from error
     except (exceptions.NoCredentialsError, exceptions.PartialCredentialsError) as error:
-        raise ListingError(Failure.PERMISSION, str(error), _CREDENTIALS) from error
+        raise SurveyError(Failure.PERMISSION, str(error), _CREDENTIALS) from error
     except ResponseParserError as error:
-        raise ListingError(Failure.REFUSED, str(error), _ENDPOINT) from error
+        raise SurveyError(Failure.REFUSED, str(error), _ENDPOINT) from error
     except (exceptions.BotoCoreError, ValueError) as error:
         remedy = "check --endpoint-url, the AWS variables and the profile"
-        raise ListingError(Failure.SETTINGS, str(error), remedy) from error
+        raise SurveyError(Failure.SETTINGS, str(error), remedy) from error
 
 
-def _explain_refusal(response: dict[str, Any]) -> ListingError:
+def _explain_refusal(response: dict[str, Any]) -> SurveyError:
     details = response["Error"]
     status = response["ResponseMetadata"]["HTTPStatusCode"]
     problem = f"{details.get('Code') or status}: {details.get('Message') or 'the store gave no reason'}"
     if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) or details.get("Code") == "ExpiredToken":
         remedy = f"{_CREDENTIALS}, for an account that has the permission s3:ListBucket"
-        return ListingError(Failure.PERMISSION, problem, remedy)
+        return SurveyError(Failure.PERMISSION, problem, remedy)
     if status == HTTPStatus.NOT_FOUND:
-        return ListingError(Failure.NOT_FOUND, problem, "check the bucket's name, and --endpoint-url")
+        return SurveyError(Failure.NOT_FOUND, problem, "check the bucket's name, and --endpoint-url")
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return ListingError(Failure.UNREACHABLE, problem, "try again later")
-    return ListingError(Failure.REFUSED, problem, _ENDPOINT)
+        return SurveyError(Failure.UNREACHABLE, problem, "try again later")
+    return SurveyError(Failure.REFUSED, problem, _ENDPOINT)

@@ -9,9 +9,10 @@ import typer
 from aiohttp import web
 
 from garbagetruck.cli.exits import Exit, UsageError
-from garbagetruck.cli.scan import bucket as listing
 from garbagetruck.cli.scan.bucket import open_bucket
+from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cluster.handlers.s3.options import Place
+from garbagetruck.survey.places import bucket as listing
 from tests.integration.cleanup.crooked_store import LISTED, crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
 from tests.integration.cleanup.stores import bucket_of
@@ -46,7 +47,7 @@ async def plain(minio_server):
 
 def rows(address, url=""):
     with open_bucket(address, endpoint_url=url) as bucket:
-        return list(bucket.rows())
+        return list(Objects(bucket).rows())
 
 
 async def failure(capsys, address, url):
@@ -72,11 +73,11 @@ async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
     upload_id = await store.begin_upload("up/unfinished")
 
     with open_bucket(f"s3://{store.name}/up", endpoint_url=store.url) as bucket:
-        found = list(bucket.rows())
+        found = list(Objects(bucket).rows())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
         assert [key for key in asked if bucket.find_object(key)] == there
-        assert bucket.find_object(ODD[0])[1:4] in [row[1:4] for row in found]
+        assert bucket.find_object(ODD[0])[:3] in [row[1:4] for row in found]
     # MinIO would list this upload in the buckets of other tests.
     await store.client.abort_multipart_upload(Bucket=store.name, Key="up/unfinished", UploadId=upload_id)
 
@@ -114,7 +115,7 @@ async def test_follows_the_aws_profile(plain, monkeypatch, tmp_path):
 
 def test_a_target_names_one_key_of_one_bucket():
     with open_bucket("s3://media/up/") as bucket:
-        assert all(bucket.is_target_of(key, Place("media", key).target("blobs")) for key in ODD)
+        assert all(Objects(bucket).is_target_of(key, Place("media", key).target("blobs")) for key in ODD)
         for target in (
             "s3:/blobs/other/up/1",
             "s3:/blobs/media/up/up/1",
@@ -122,7 +123,7 @@ def test_a_target_names_one_key_of_one_bucket():
             "file:/x/media/up/1",
             "",
         ):
-            assert not bucket.is_target_of("up/1", target)
+            assert not Objects(bucket).is_target_of("up/1", target)
 
 
 @pytest.mark.parametrize("address", ["media/up", "s3://", "s3:///up", "gs://media", "s3://a b/", "s3://media/\udcff"])

@@ -14,10 +14,11 @@ from azure.storage.blob import ContainerClient, generate_container_sas
 
 from garbagetruck.base.object_stores import AZURE, OBJECT_STORES
 from garbagetruck.cli.exits import Exit, UsageError
-from garbagetruck.cli.scan import bucket as listing
 from garbagetruck.cli.scan.bucket import open_bucket
+from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cluster.handlers.azure import listing as azure_listing
 from garbagetruck.cluster.handlers.listing import import_listing_module
+from garbagetruck.survey.places import bucket as listing
 from tests.integration.cleanup.azure_server import ACCOUNT, ACCOUNT_KEY, AzuriteServer, connection_string
 from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.ports import reserved_port
@@ -58,7 +59,7 @@ def token_for(name, permission):
 
 def rows(address, url=""):
     with open_bucket(address, endpoint_url=url) as bucket:
-        return list(bucket.rows())
+        return list(Objects(bucket).rows())
 
 
 async def failure(capsys, address="az://media/tmp/", url=""):
@@ -89,7 +90,7 @@ def test_lists_current_blobs_over_pages(server, container, monkeypatch, capsys):
     name = container.container_name
 
     with open_bucket(f"az://{name}/up") as bucket:
-        found = list(bucket.rows())
+        found = list(Objects(bucket).rows())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
         assert [key for key in asked if bucket.find_object(key)] == there
@@ -122,9 +123,9 @@ def test_a_target_names_one_key_of_one_container_of_one_account(monkeypatch):
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT", "photos")
     with open_bucket("az://media/up/") as bucket:  # this sends nothing
         assert bucket.endpoint == "https://photos.blob.core.windows.net"
-        assert all(bucket.is_target_of(key, AZURE.spell_target("photos", "media", key)) for key in ODD)
+        assert all(Objects(bucket).is_target_of(key, AZURE.spell_target("photos", "media", key)) for key in ODD)
         others = ("az:/staging/media/up/1", "az:/photos/other/up/1", "s3:/photos/media/up/1", "az:/photos/media/up", "")
-        assert not any(bucket.is_target_of("up/1", target) for target in others)
+        assert not any(Objects(bucket).is_target_of("up/1", target) for target in others)
 
 
 @pytest.mark.parametrize("address", ["az://", "az://Media/", "az://media@photos/", "https://a.example/media?sig=hush"])

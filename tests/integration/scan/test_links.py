@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cli.scan.links import LinkTracer
+from garbagetruck.survey.places.links import LinkTracer
 
 IMPORTING = "--references used --import-file garbage"
 DIRECT = [f"cache/direct-{each}" for each in range(12)]

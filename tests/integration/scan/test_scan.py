@@ -16,6 +16,7 @@ import pytest
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.cli.commands import scan as command
 from garbagetruck.cli.scan import comparison, folder
+from garbagetruck.survey.places import folder as folder_place
 from tests.cluster_fixtures.pages import Reader, blocks
 
 IMPORTING = "--references used --import-file garbage"
@@ -69,20 +70,20 @@ def test_odd_names_and_special_files_are_skipped(site):
 
 def test_unreadable_folder_is_skipped(site, monkeypatch):
     site.plant("closed/a", "open/a")
-    scandir = os.scandir
+    real = os.open
 
-    def denying(path):
-        if str(path).endswith("closed/"):
+    def denying(path, *more, **keys):
+        if path == "closed":
             raise PermissionError(errno.EACCES, "Permission denied")
-        return scandir(path)
+        return real(path, *more, **keys)
 
-    monkeypatch.setattr(folder.os, "scandir", denying)
+    monkeypatch.setattr(os, "open", denying)
     assert site.classes("") == {"unexplained": ["open/a"], "skipped": ["closed/: Permission denied"]}
 
 
 @pytest.mark.parametrize(
     ("call", "path", "number", "flags"),
-    [("stat", "closed/link", errno.EACCES, ""), ("scandir", "closed/", errno.EIO, "--prefix open/")],
+    [("stat", "closed/link", errno.EACCES, ""), ("open", "closed", errno.EIO, "--prefix open/")],
 )
 def test_i17_link_that_cannot_be_read_prevents_import(site, monkeypatch, call, path, number, flags):
     site.plant("closed/a", "open/a", "open/b", "open/c")
@@ -90,11 +91,11 @@ def test_i17_link_that_cannot_be_read_prevents_import(site, monkeypatch, call, p
     site.refer("open/b", "open/c", *([] if flags else [path]))
 
     def failing(real, named, *more, **keys):
-        if "closed/" in str(named) and str(named).endswith((path, "closed/")):
+        if str(named).endswith((path, "closed")):
             raise OSError(number, os.strerror(number))
         return real(named, *more, **keys)
 
-    for each in {call, "scandir", "lstat"}:
+    for each in {call, "open", "lstat"}:
         monkeypatch.setattr(os, each, partial(failing, getattr(os, each)))
     assert "--allow unverified" in site.scan(f"{IMPORTING} {flags}", exits=5).stderr
 
@@ -295,7 +296,7 @@ def test_bad_input_gives_no_report(site, flags, exits, said):
 
 
 def test_other_locale_is_refused(site, monkeypatch):
-    monkeypatch.setattr(folder, "sys", SimpleNamespace(getfilesystemencoding=lambda: "iso8859-1"))
+    monkeypatch.setattr(folder_place, "sys", SimpleNamespace(getfilesystemencoding=lambda: "iso8859-1"))
     assert "PYTHONUTF8=1" in site.scan("", exits=1).stderr
 
 

@@ -1,4 +1,4 @@
-"""Follows symbolic links on this machine, to find the scanned files that a reference uses without naming them.
+"""Follows symbolic links on this machine, to find the files of a place that a reference uses without naming them.
 
 A path uses the file at which it ends, and every link on the way. If it ends at a folder, it also uses whatever the
 links within that folder use. The path and its links may lie anywhere, as when a workspace links into a cache.
@@ -6,7 +6,7 @@ links within that folder use. The path and its links may lie anywhere, as when a
 A reference is only text, and may have several *readings* as a path: as written, as a URL, from another folder, and so
 on. The scan cannot know which one the application means, so each reading protects what it leads to.
 
-Invariant: whatever cannot be read is recorded in `LinkTracer.unreadable`, because it may hide a link (I17).
+Invariant: whatever cannot be read is recorded in `LinkTracer.errors`, because it may hide a link (I17).
 
 All methods block.
 """
@@ -23,8 +23,8 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from garbagetruck.cli.scan.inventory import EVERYTHING
-
+EVERYTHING = ""
+"""The name of the top folder, which stands for all that it contains."""
 FOLDERS_CACHED_MAX = 10_000
 LINKS_MAX = 255
 """The most links that are followed in one path. A longer chain counts as a loop; Linux itself gives up after 40."""
@@ -61,10 +61,15 @@ class LinkTracer:
         self._searched = {self._top.removesuffix("/")}
         self._starts: list[str] = []
         self._trace_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(self._trace_from_root)
-        self.unreadable = ""
-        """Describes the first path that could not be read."""
+        self.errors: dict[str, OSError] = {}
+        """The paths that could not be read."""
         self.absent = ""
         """The first absolute reference that ends outside `top`, at nothing. It may be a link on another machine."""
+
+    @property
+    def unreadable(self) -> str:
+        """Describes the first path that could not be read, if there is one."""
+        return next((describe_unreadable(*each) for each in self.errors.items()), "")
 
     def add_starts(self, folders: Iterable[str]) -> None:
         """Also read relative references from these folders, besides `top`."""
@@ -158,7 +163,7 @@ class LinkTracer:
                 self._record_unreadable(folder, error)
 
     def _record_unreadable(self, path: str, error: OSError) -> None:
-        self.unreadable = self.unreadable or describe_unreadable(path.removeprefix(self._top), error)
+        self.errors.setdefault(path.removeprefix(self._top), error.with_traceback(None))
 
     def _trace(self, path: str) -> _Trace:
         folder, name = os.path.split(self._to_local_path(os.path.join(self._top, path)))

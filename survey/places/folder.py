@@ -1,0 +1,171 @@
+"""Lists a local folder. Like the `file` handler, it follows no symbolic links and crosses no mount points.
+
+Every entry is reached from its folder's descriptor. That spares the kernel the rest of the path, works at any depth,
+and cannot be led astray by a folder that is swapped for a link meanwhile. A subfolder is entered as soon as it is seen,
+so memory does not grow with the number of files or folders.
+"""
+
+import errno
+import os
+import sys
+from collections.abc import Iterator
+from stat import S_ISDIR, S_ISLNK, S_ISREG
+from typing import NamedTuple
+
+from garbagetruck.survey.errors import Failure, SurveyError
+from garbagetruck.survey.places.interface import RESERVED_PREFIX, Skipped
+from garbagetruck.survey.places.links import LinkTracer
+from garbagetruck.survey.rules.files import File
+
+LINK = "a symbolic link"
+"""The reason that is given for skipping a symbolic link."""
+STAMPS_APART_S_MAX = 0.5
+"""The largest gap between a folder's mtime and ctime that still counts as one change of the folder's content."""
+OPEN_FOLDERS_MAX = 32
+"""The most folders that are open at once. One that lies deeper is put off until these are closed."""
+
+_AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+"""How it shows that an entry was deleted or replaced after its folder had listed it."""
+_FAILURES = frozendict({errno.EACCES: Failure.PERMISSION} | dict.fromkeys(_GONE, Failure.NOT_FOUND))
+
+
+class _Folder(NamedTuple):
+    path: str
+    """It ends with a slash, or is empty for the place itself."""
+    device: int
+    moved_s: float
+    """When this folder or one above it was last moved or copied, which does not show in the times of its files."""
+
+
+class FolderPlace:
+    """The files in a folder whose paths begin with `prefix`. It is a `Place`, and paths are relative to the folder."""
+
+    def __init__(self, path: str, prefix: str = "") -> None:
+        self.real = os.path.realpath(path)
+        self.prefix = prefix
+        self.skipped: list[Skipped] = []
+        self.unreadable = ""
+        """Describes the first path on which `list_linked` was not allowed to follow a link."""
+        self._links: list[str] = []
+        self._put_off: list[_Folder] = []
+
+    def list_files(self) -> Iterator[File]:
+        self.skipped = []
+        self._links = []
+        for found in self.walk():
+            if isinstance(found, File):
+                yield found
+                continue
+            self._raise_if_fault(found.name, found.error)
+            if found.why == LINK:
+                self._links.append(found.name)
+            if self.covers(found.name):
+                self.skipped.append(found)
+
+    def list_linked(self) -> set[str]:
+        tracer = LinkTracer(self.real)
+        linked = {path for link in self._links for path in tracer.follow(link)}
+        for path, error in tracer.errors.items():
+            self._raise_if_fault(path, error)
+        self.unreadable = tracer.unreadable
+        return linked
+
+    def covers(self, name: str) -> bool:
+        """Return True if the name is within the prefix, or is a folder on the way to it."""
+        return name.startswith(self.prefix) or self.prefix.startswith(name.removesuffix("/") + "/")
+
+    def walk(self) -> Iterator[File | Skipped]:
+        """Yield the files and what is skipped, and go on after any error but one in the place's own folder.
+
+        Links and errors are also yielded outside the prefix, because a link there may lead to a file within it.
+        """
+        if sys.getfilesystemencoding() != "utf-8":
+            problem = "this locale does not read the names of files as UTF-8"
+            raise SurveyError(Failure.SETTINGS, problem, "set PYTHONUTF8=1")
+        self._put_off = []
+        try:
+            top = os.open(self.real, _AS_FOLDER)
+            try:
+                yield from self._walk_entries(top, _Folder("", os.fstat(top).st_dev, 0), depth=1)
+                while self._put_off:
+                    folder = self._put_off.pop()
+                    yield from self._walk_folder(top, folder.path.removesuffix("/"), folder, depth=1)
+            finally:
+                os.close(top)
+        except OSError as error:
+            failure = _FAILURES.get(error.errno or 0, Failure.UNREACHABLE)
+            problem = f"cannot list {self.real}: {error.strerror}"
+            raise SurveyError(failure, problem, "name a folder that you may read") from error
+
+    def _walk_folder(self, parent: int, way: str, folder: _Folder, depth: int) -> Iterator[File | Skipped]:
+        try:
+            descriptor = _open_below(parent, way)
+            try:
+                yield from self._walk_entries(descriptor, folder, depth + 1)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            yield from _skip_unless_gone(folder.path, error)
+
+    def _walk_entries(self, descriptor: int, folder: _Folder, depth: int) -> Iterator[File | Skipped]:
+        """This loop is the largest cost of a survey, so it calls no function of ours for a file."""
+        start, device, moved_s = folder
+        is_covered = start.startswith(self.prefix)
+        with os.scandir(descriptor) as entries:
+            for entry in entries:
+                name = entry.name
+                if name.startswith(RESERVED_PREFIX):
+                    continue
+                path = start + name
+                try:
+                    if not (is_covered or path.startswith(self.prefix)) and entry.is_file(follow_symlinks=False):
+                        continue
+                    status = entry.stat(follow_symlinks=False)
+                except OSError as error:
+                    yield from _skip_unless_gone(path, error)
+                    continue
+                mode = status.st_mode
+                modified_s = status.st_mtime
+                if S_ISREG(mode):
+                    version = hash(status.st_mtime_ns)  # the time itself outgrows 64 bits in the year 2262
+                    yield File(path, status.st_size, modified_s, max(modified_s, status.st_ctime, moved_s), version)
+                elif not S_ISDIR(mode):
+                    yield Skipped(path, LINK if S_ISLNK(mode) else "a special file")
+                elif status.st_dev != device:
+                    yield Skipped(f"{path}/", "a mount point")
+                else:
+                    was_moved = status.st_ctime > modified_s + STAMPS_APART_S_MAX
+                    below = _Folder(f"{path}/", device, max(moved_s, status.st_ctime) if was_moved else moved_s)
+                    if depth < OPEN_FOLDERS_MAX:
+                        yield from self._walk_folder(descriptor, name, below, depth)
+                    else:
+                        self._put_off.append(below)
+
+    def _raise_if_fault(self, path: str, error: OSError | None) -> None:
+        if error and is_fault(error):
+            problem = f"cannot read {path!r} in {self.real}: {error.strerror}"
+            raise SurveyError(Failure.UNREACHABLE, problem, "check the disk or the mount, and try again") from error
+
+
+def is_fault(error: OSError) -> bool:
+    """Return False for a lack of permission, which is normal: most roots have a folder such as lost+found."""
+    return not isinstance(error, PermissionError)
+
+
+def _skip_unless_gone(path: str, error: OSError) -> Iterator[Skipped]:
+    if error.errno not in _GONE:
+        yield Skipped(path, error.strerror or "unreadable", error.with_traceback(None))
+
+
+def _open_below(parent: int, way: str) -> int:
+    """Open a folder one name at a time, so that no link is followed and no path is too long."""
+    first, *names = way.split("/")
+    descriptor = os.open(first, _AS_FOLDER, dir_fd=parent)
+    for name in names:
+        above = descriptor
+        try:
+            descriptor = os.open(name, _AS_FOLDER, dir_fd=above)
+        finally:
+            os.close(above)
+    return descriptor
