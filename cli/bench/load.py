@@ -243,8 +243,8 @@ async def fail_after(timeout_s: float, what: Callable[[], str]) -> AsyncIterator
 def merge_rounds_by_median(rounds: Sequence[Row]) -> Row:
     """Merge the result rows that several rounds of the same measurement produced into one row.
 
-    Each number becomes its median, and `errors` becomes the sum. For the rate and the percentiles, the range over the
-    rounds is reported too.
+    Each number becomes its median, and `errors` becomes the sum. For the rate, the percentiles and a program's time
+    and ratio, the range over the rounds is reported too.
     """
     row = dict(rounds[0])
     if len(rounds) == 1:
@@ -253,7 +253,7 @@ def merge_rounds_by_median(rounds: Sequence[Row]) -> Row:
         figures = [figure for each in rounds if isinstance(figure := each.get(name), int | float)]
         if figures:
             row[name] = sum(figures) if name == "errors" else statistics.median_low(figures)
-            if name in ("rate_per_s", "p50_ms", "p99_ms"):
+            if name in ("rate_per_s", "p50_ms", "p99_ms", "took_ms", "ratio"):
                 row[f"{name}_spread"] = [min(figures), max(figures)]
     return row
 

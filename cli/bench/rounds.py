@@ -24,7 +24,15 @@ from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import TERMINATION_SIGNALS, UsageError, override_signal_handler
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client.connection.endpoints import parse_endpoints
+from garbagetruck.storage.embedded.server import EmbeddedPostgresError, find_binaries
 
+lazy from garbagetruck.cli.bench.survey import scenario as survey  # asyncpg is optional
+
+SURVEY = "survey"
+"""The scenario that needs no cluster, and brings its own rivals."""
+SURVEY_PACKAGES = {"asyncpg": "asyncpg", "django_unused_media": "django-unused-media", "psycopg": "psycopg"}
+"""The modules that it needs, with their names on PyPI."""
+NAMES = (*SCENARIOS, SURVEY)
 ROUNDS_IN_TURNS = 3
 TARGETS = ("self", "etcd", "postgres", "closed")
 """The named values of --target.
@@ -43,10 +51,12 @@ def select_scenarios(names: list[str], target: str, endpoints: str | None) -> li
     """
     if target == "postgres":
         names = names or ["lifecycle"]
-    if unknown := [name for name in names if name not in SCENARIOS]:
-        raise UsageError(f"there is no scenario {', '.join(unknown)}; choose from {', '.join(SCENARIOS)}")
+    if unknown := [name for name in names if name not in NAMES]:
+        raise UsageError(f"there is no scenario {', '.join(unknown)}; choose from {', '.join(NAMES)}")
+    if SURVEY in names and (target != "self" or endpoints is not None):
+        raise UsageError(f"{SURVEY} uses no cluster, and has rivals of its own; omit --target and --endpoints")
     allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
-    if harmful := [name for name in names if name not in allowed]:
+    if harmful := [name for name in names if name not in {*allowed, SURVEY}]:
         raise UsageError(
             f"{', '.join(harmful)} could harm your cluster; omit --endpoints to run on a throw-away cluster"
         )
@@ -67,11 +77,26 @@ def _check_requirements(names: Sequence[str], target: str) -> None:
         raise UsageError(f"--target postgres runs only the scenarios {', '.join(POSTGRES_MODULES)}")
     if target == "postgres" and find_spec("asyncpg") is None:
         raise UsageError(f"--target postgres needs the extra `postgres`; {pods.advise_on_installing('asyncpg')}")
-    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("botocore")):
+    if SURVEY in names:
+        _check_requirements_of_survey()
+    needs_minio = any(each.minio for name, each in SCENARIOS.items() if name in names)
+    if needs_minio and not (shutil.which("minio") and find_spec("botocore")):
         raise UsageError("cleaning objects needs the program `minio` on the PATH, and the extra `s3`; install them")
     if target not in TARGETS and (version := _read_target_version(target)) < TARGET_VERSION_MIN:
         found, oldest = (".".join(map(str, each)) for each in (version, TARGET_VERSION_MIN))
         raise UsageError(f"{target} has version {found}; compare with {oldest} or later")
+
+
+def _check_requirements_of_survey() -> None:
+    for module, package in SURVEY_PACKAGES.items():
+        if find_spec(module) is None:
+            raise UsageError(f"{SURVEY} needs the extras `bench` and `postgres`; {pods.advise_on_installing(package)}")
+    try:
+        folder = find_binaries().folder
+    except EmbeddedPostgresError as error:
+        raise UsageError(str(error)) from error
+    if not path_is_file(folder / "pg_dump"):
+        raise UsageError(f"{SURVEY} needs the program `pg_dump` in {folder}; install PostgreSQL's client programs")
 
 
 def _python_for_target(target: str) -> str:
@@ -106,6 +131,8 @@ def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> li
 
     The two alternate in each round, so that a load spike on the machine affects both.
     """
+    if run.scenario == SURVEY:
+        return survey.measure(run, rounds or ROUNDS_IN_TURNS)
     measured = []
     default_rounds = 1 if run.target == "self" else ROUNDS_IN_TURNS
     for _ in range(rounds or default_rounds):

@@ -18,8 +18,7 @@ from garbagetruck import __version__
 from garbagetruck.base import pods
 from garbagetruck.cli.arguments.flags import Shape, format_examples, positive_duration_option
 from garbagetruck.cli.bench.load import BenchError, Row, Run
-from garbagetruck.cli.bench.rounds import measure_in_rounds, select_scenarios
-from garbagetruck.cli.bench.scenarios import SCENARIOS
+from garbagetruck.cli.bench.rounds import NAMES, measure_in_rounds, select_scenarios
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cluster.local.ports import NoFreePorts
@@ -58,7 +57,7 @@ def bench(
     scenario: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME", description=f"One of {', '.join(SCENARIOS)}; may be repeated. Default: the first ten."
+            metavar="NAME", description=f"One of {', '.join(NAMES)}; may be repeated. Default: the first ten."
         ),
     ] = None,
     target: Rival = "self",

@@ -214,3 +214,22 @@ def test_mass_expiry_scenario_reports_the_bystander(environment):
 
     assert [row["holders"] for row in rows] == [200, 1]
     assert all(row["bystander_waited_ms_max"] > 0 and row["renewal_p99_ms"] > 0 for row in rows)
+
+
+def test_survey_runs_every_program_beside_its_rival(environment):
+    programs.postgres()
+    with tempfile.TemporaryDirectory() as folder:  # the server's account may not enter `tmp_path`
+        Path(folder).chmod(0o711)
+        rows = measure(environment | {"TMPDIR": folder}, "survey", "--operations", "300", "--rounds", "1")
+        assert list(Path(folder).iterdir()) == []
+        assert not processes_of(Path(folder))
+    assert [(each["program"], each["target"], each["operations"], "ratio" in each) for each in rows] == [
+        ("survey", "django-unused-media", 300, False),
+        ("survey", "self", 300, True),
+        ("scan", "self", 300, True),
+        ("search", "pg_dump", 30, False),
+        ("search", "self", 30, True),
+        ("survey", "self", 3_000, True),
+        ("scan", "self", 3_000, True),
+    ]
+    assert all(each["took_ms"] and each["client_cpu_s"] is not None and each["peak_mib"] for each in rows)

@@ -75,13 +75,14 @@ def bench(
     usual_s: float,
     *,
     target: str = "self",
+    rounds: int = 1,
     operations: int | None = None,
     duration_s: float | None = None,
     constants: Mapping[str, object] | None = None,
     needs: tuple[str, ...] = (),
 ) -> Command:
-    """One round of a scenario. `constants` are those of the bench's modules."""
-    flags = ["--scenario", scenario, "--target", target, "--rounds", "1", "-o", "json"]
+    """A scenario, whose rows are the medians of its `rounds`. `constants` are those of the bench's modules."""
+    flags = ["--scenario", scenario, "--target", target, "--rounds", str(rounds), "-o", "json"]
     flags += [] if operations is None else ["--operations", str(operations)]
     flags += [] if duration_s is None else ["--duration", f"{round(1_000 * duration_s)}ms"]
     tuned = [f"{name}={json.dumps(value)}" for name, value in (constants or {}).items()]

@@ -62,8 +62,8 @@ def _lack(need: str) -> str | None:
             case "release":
                 is_installed = Path(RELEASE, ".installed").exists()
                 return None if is_installed else "the last release is missing; make installs it from git's history"
-            case "matplotlib":
-                return None if find_spec(need) else "matplotlib is missing; `make measurements` installs it"
+            case "matplotlib" | "django_unused_media":
+                return None if find_spec(need) else f"{need} is missing; `make measurements` installs it"
             case "memory":
                 is_enough = psutil.virtual_memory().available >= MEMORY_GIB_MIN * GIB
                 return None if is_enough else f"less than {MEMORY_GIB_MIN} GiB of memory are free"

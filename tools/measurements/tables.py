@@ -16,6 +16,7 @@ from garbagetruck.cli.bench.workers import ORPHANS_PER_HOST
 from tools.measurements.blocks import blocks, spread
 from tools.measurements.commands import bench, chaos, disaster, long_test, script
 from tools.measurements.figures import Declaration, Figure, Plan, Rounds, Table
+from tools.measurements.survey import survey
 
 Line = tuple[str | Figure, ...]
 
@@ -488,6 +489,7 @@ TABLES: Mapping[str, Declaration] = {
         cleanups,
         azure,
         references,
+        survey,
         expiry,
         blocks,
         spread,

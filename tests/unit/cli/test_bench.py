@@ -64,6 +64,8 @@ def test_risky_scenarios_need_throwaway_cluster() -> None:
         (["--target", "postgres", "--scenario", "acquire"], "only the scenarios lifecycle, block, upload"),
         (["--target", "postgres", "--endpoints", "CLOSED"], "throw-away"),
         (["--scenario", "cleanup-prefix"], "needs the program `minio`"),
+        (["--scenario", "survey", "--target", "closed"], "omit --target and --endpoints"),
+        (["--scenario", "survey", "--endpoints", "CLOSED"], "omit --target and --endpoints"),
         (["--target", "consul"], "choose self"),
         (["--operations", "0"], "--operations"),
         (["--operations", "5", "--duration", "5s"], "not both"),
