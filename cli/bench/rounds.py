@@ -25,7 +25,6 @@ from garbagetruck.cli.exits import TERMINATION_SIGNALS, UsageError, override_sig
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.storage.embedded.server import EmbeddedPostgresError, find_binaries
-
 lazy from garbagetruck.cli.bench.survey import scenario as survey  # asyncpg is optional
 
 SURVEY = "survey"

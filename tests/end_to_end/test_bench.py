@@ -217,12 +217,13 @@ def test_mass_expiry_scenario_reports_the_bystander(environment):
 
 
 def test_survey_runs_every_program_beside_its_rival(environment):
-    programs.postgres()
-    with tempfile.TemporaryDirectory() as folder:  # the server's account may not enter `tmp_path`
-        Path(folder).chmod(0o711)
-        rows = measure(environment | {"TMPDIR": folder}, "survey", "--operations", "300", "--rounds", "1")
-        assert list(Path(folder).iterdir()) == []
-        assert not processes_of(Path(folder))
+    environment["PATH"] = f"{programs.postgres().folder}:{environment['PATH']}"
+
+    with tempfile.TemporaryDirectory() as name:  # the server's account may not enter pytest's folders
+        (folder := Path(name)).chmod(0o711)
+        rows = measure(environment | {"TMPDIR": name}, "survey", "--operations", "300", "--rounds", "1")
+        assert (list(folder.iterdir()), processes_of(folder)) == ([], [])
+
     assert [(each["program"], each["target"], each["operations"], "ratio" in each) for each in rows] == [
         ("survey", "django-unused-media", 300, False),
         ("survey", "self", 300, True),

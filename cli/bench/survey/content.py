@@ -32,7 +32,7 @@ class Author:
 
     def __init__(self, files: int) -> None:
         self._files = files
-        self._random = random.Random(1)  # noqa: S311  # no secret
+        self._random = random.Random(1)
         self._sentences = list(self._write_sentences(min(files, SENTENCES_MAX)))
 
     def write_comments(self, rows: int) -> Iterator[str]:

@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from garbagetruck.base import children
 from garbagetruck.cli.bench.load import BenchError
-from garbagetruck.cli.bench.subject import MAIN
+from garbagetruck.cli.bench.subject import GARBAGETRUCK
 from garbagetruck.cli.bench.survey import content, uploads
 
-OURS = (sys.executable, "-m", "garbagetruck.cli.bench.survey.ours")
+OURS = (*children.python(), "-m", "garbagetruck.cli.bench.survey.ours")
 SCAN_CLASSES = ("referenced", "mentioned", "unexplained")
 
 
@@ -70,7 +71,7 @@ def scan(dsn: str, media: Path, files: int) -> Program:
     orphans = len(uploads.list_orphans(files))
     expected = {f"{files - orphans} named", f"{orphans} others", "most are garbage: True"}
     flags = ("--folder", media, "--database", dsn, "--older-than", "0s", "-o", "json")
-    return Program("scan", "self", files, (sys.executable, "-c", MAIN, "scan", *flags), read, lambda: expected)
+    return Program("scan", "self", files, (*GARBAGETRUCK, "scan", *flags), read, lambda: expected)
 
 
 def search(dsn: str, listed: Path, files: int) -> Program:
