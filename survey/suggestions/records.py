@@ -35,8 +35,6 @@ class Query:
     sql: str
     keeps: Amount
     """The files that it names or holds, and that no column names."""
-    frees: Amount
-    """The files that are shaped like those, but whose originals are not needed."""
     example: tuple[str, str]
     """The paths of a derived file and of its original."""
 

@@ -1,0 +1,178 @@
+"""Tells which files that no column names are derived from a needed one, as thumbnails and sidecars are.
+
+Uploads resemble each other by chance, too. So there are two grades. A file *may be* derived if its path could have been
+made from another one, and `scan` then spares it. It is *likely* derived if the resemblance cannot be chance, or if many
+originals have a file of the same *pattern*. A suggestion must keep every file that is likely derived.
+"""
+
+import re
+from array import array
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from garbagetruck.survey.first_look import FirstLook
+from garbagetruck.survey.rules.paths import has_extension, strip_extension
+from garbagetruck.survey.rules.tables import is_log
+from garbagetruck.survey.suggestions.originals import Match, Originals
+from garbagetruck.survey.suggestions.records import NO_FILE
+from garbagetruck.survey.suggestions.shapes import find_shape, is_id
+
+FILES_MIN = 3
+SHARE_MIN = 0.1
+"""A pattern is no chance if so many files have it, and this share of the originals of their kind."""
+SHARE_OF_LOOKALIKES_MIN = 0.5
+"""The same share, for files that look like uploads of their own."""
+PATTERNS_MAX = 50_000
+"""Further patterns, and further kinds of originals, are not counted."""
+
+NAMED, MENTIONED, LOGGED, UNKNOWN = range(4)
+"""What the databases say of a file. It is `LOGGED` if only logs mention it."""
+
+_SIZE = rb"\d+x\d*|x\d+|\d{2,4}(?:px|[whp])|thumb[a-z]*|tn|small|medium|large|preview|scaled|resized|poster|crop[a-z]*"
+_HAS_SIZE = re.compile(rb"(?<![a-z0-9])(?:%s)(?![a-z0-9])" % _SIZE, re.IGNORECASE)
+_SECOND_UPLOAD = re.compile(rb"(?:[-_ ]\(?\d{1,2}\)?|_(?!\d+x\d+\b|[a-z]{7})[A-Za-z0-9]{7})(?:[-._/]|\Z)")
+"""Matches what applications append to a name that is taken: a counter, or Django's seven random characters."""
+_OTHER_EXTENSION = re.compile(rb"\.[A-Za-z]{3,4}\.")
+
+
+class _Kind(NamedTuple):
+    """Files with the same extension, in folders of one shape."""
+
+    shape: bytes
+    extension: bytes
+
+
+class _Pattern(NamedTuple):
+    """How the paths of some files are made from those of their originals."""
+
+    source: bytes
+    """The shape of the originals' folders."""
+    shape: bytes
+    prefix: bytes
+    suffix: bytes
+    share_min: float
+    """The share of the originals that must have such a file. It is 0 if a single one is no chance."""
+    is_plausible: bool
+    """True if a file is spared even though too few others have the pattern."""
+
+
+@dataclass(frozen=True, slots=True)
+class Derived:
+    """What is known of each file, by its number."""
+
+    states: bytes
+    """`NAMED`, `MENTIONED`, `LOGGED` or `UNKNOWN`."""
+    originals: Sequence[int]
+    """For a file in one of the last two states, the file from which it may be derived. Otherwise `NO_FILE`."""
+    is_likely: Sequence[int]
+
+    def list_needed(self) -> Iterator[int]:
+        """Yield the files that are likely derived from a file that is named, or mentioned by more than a log."""
+        states, originals = self.states, self.originals
+        return (file for file, each in enumerate(self.is_likely) if each and states[originals[file]] < LOGGED)
+
+
+def find_derived(look: FirstLook) -> Derived:
+    """Return the original of each file that may have one. This reads no database."""
+    files = look.files
+    states = bytes(_find_state(look, file) for file in range(len(files)))
+    originals = array("i", [NO_FILE]) * len(files)
+    is_likely = bytearray(len(files))
+    if max(states, default=NAMED) < LOGGED:
+        return Derived(states, originals, is_likely)
+    finder = _Finder(look, states)
+    numbers = array("H", [0]) * len(files)
+    patterns: dict[_Pattern, int] = {}
+    for file, state in enumerate(states):
+        if state >= LOGGED and (found := finder.find(file)):
+            originals[file], pattern = found
+            if len(patterns) >= PATTERNS_MAX and pattern not in patterns:
+                pattern = _Pattern(b"", b"", b"", b"", pattern.share_min and len(files), pattern.is_plausible)
+            numbers[file] = patterns.setdefault(pattern, len(patterns) + 1)
+    counts = Counter(numbers)
+    verdicts = {number: (finder.is_likely(each, counts[number]), each.is_plausible) for each, number in patterns.items()}
+    for file, number in enumerate(numbers):
+        if number:
+            is_likely[file], is_plausible = verdicts[number]
+            if not (is_likely[file] or is_plausible):
+                originals[file] = NO_FILE
+    return Derived(states, originals, is_likely)
+
+
+def _find_state(look: FirstLook, file: int) -> int:
+    if look.is_named(file):
+        return NAMED
+    if column := look.mentions[file]:
+        return LOGGED if is_log(column) else MENTIONED
+    return UNKNOWN
+
+
+def _find_kind(path: bytes) -> _Kind:
+    folder, _, name = path.rpartition(b"/")
+    return _Kind(find_shape(folder), name[len(strip_extension(name)) :].lower())
+
+
+class _Finder:
+    """Finds the original of a file, and judges how much their resemblance says."""
+
+    def __init__(self, look: FirstLook, states: bytes) -> None:
+        self._files = files = look.files
+        self._named_kinds: set[_Kind] = set()
+        self._named_by_shape: Counter[bytes] = Counter()
+        for file, state in enumerate(states):
+            if state == NAMED and len(self._named_kinds) < PATTERNS_MAX:
+                self._named_kinds.add(kind := _find_kind(files.get_raw_path(file)))
+                self._named_by_shape[kind.shape] += 1
+        known = (file for wanted in (NAMED, MENTIONED, LOGGED) for file, state in enumerate(states) if state == wanted)
+        self._originals = Originals(files, known, len(states) - states.count(UNKNOWN))
+
+    def find(self, file: int) -> tuple[int, _Pattern] | None:
+        """Return the original whose resemblance says most, with the pattern."""
+        path = self._files.get_raw_path(file)
+        best = None
+        for match in self._originals.find(path, file):
+            pattern = self._judge(path, match)
+            if pattern and not pattern.share_min:
+                return match.original, pattern
+            if pattern and not best:
+                best = match.original, pattern
+        return best
+
+    def is_likely(self, pattern: _Pattern, count: int) -> bool:
+        originals = max(1, self._named_by_shape[pattern.source])
+        return not pattern.share_min or count >= max(FILES_MIN, originals * pattern.share_min)
+
+    def _judge(self, path: bytes, match: Match) -> _Pattern | None:
+        its_folder, _, its_name = self._files.get_raw_path(match.original).rpartition(b"/")
+        folder, _, prefix = path[: match.start].rpartition(b"/")
+        key, suffix = path[match.start : match.end], path[match.end :]
+        kind = _find_kind(path)
+        is_whole_name = key == its_name and has_extension(key)
+        is_by_name = key in (its_name, strip_extension(its_name))
+        is_unique = is_by_name and is_id(strip_extension(its_name))
+        is_near = its_folder in (folder, folder.rpartition(b"/")[0])
+        label = strip_extension(suffix) if suffix.rfind(b".") else b""
+        has_size = any(map(_HAS_SIZE.search, (prefix, label, folder.removeprefix(its_folder))))
+        if suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique):
+            if folder != its_folder or kind.shape in self._named_by_shape:
+                return None  # the folder `images` has nothing to do with a file `images.jpg`
+        if not is_whole_name and _SECOND_UPLOAD.match(suffix) and not (is_unique and has_size):
+            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN, False
+        elif is_unique or (is_whole_name and suffix and folder == its_folder):
+            share_min, is_plausible = 0, True
+        elif not is_whole_name and _OTHER_EXTENSION.match(suffix) and not _HAS_SIZE.match(suffix, 1):
+            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN, False  # `a.png.webp` belongs to no `a.jpg`
+        elif has_size and (is_near or not is_by_name):
+            share_min, is_plausible = 0 if _is_only_size(prefix + label) else SHARE_MIN, True
+        elif prefix or label:
+            share_min, is_plausible = SHARE_MIN, has_size or (is_by_name and (is_near or is_whole_name))
+        else:
+            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, True
+        return _Pattern(find_shape(its_folder), kind.shape, prefix, label or suffix, share_min, is_plausible)
+
+
+def _is_only_size(affix: bytes) -> bool:
+    """Return True for `-150x150`, but not for `-of-the-team-150x150`, which rather belongs to another upload."""
+    return not re.search(rb"[A-Za-z0-9]", _HAS_SIZE.sub(b"", affix))

@@ -1,0 +1,162 @@
+"""Builds the query that names the derived files of a database's rows, and checks it by running it.
+
+The query also reads the drafts and histories that alone mention some originals, so that their thumbnails stay with them.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.errors import SurveyError
+from garbagetruck.survey.first_look import FirstLook
+from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.columns import SEPARATOR, Column
+from garbagetruck.survey.rules.files import Files
+from garbagetruck.survey.rules.matching import Matcher
+from garbagetruck.survey.rules.query import match_query
+from garbagetruck.survey.suggestions.derived import FILES_MIN, Derived
+from garbagetruck.survey.suggestions.dialects import Source, write_statement
+from garbagetruck.survey.suggestions.templates import Example, Part, Template, learn_templates, shorten_for_bare_names
+
+EXAMPLES_MAX = 1_000
+"""The most derived files from which the templates of one column are learned."""
+STATEMENTS_MAX = 40
+COVERED_SHARE_MIN = 0.9
+"""A statement is suggested only if it really returns this share of the examples from which it was learned."""
+
+
+class CheckedQuery(NamedTuple):
+    """A query that has been run."""
+
+    sql: str
+    matched: Sequence[int]
+    """The result of `match_query`."""
+
+
+class _Lesson(NamedTuple):
+    source: Source
+    example: Example
+    file: int
+
+
+def build_query(look: FirstLook, derived: Derived, database: Database) -> CheckedQuery | None:
+    """Return the query, or None if too few files follow from the values of this database. Raise `SurveyError`."""
+    lessons = [
+        lesson
+        for column, files in _sample_by_column(look, derived, database.title).items()
+        for lesson in _find_values(look.files, derived, database, column, files)
+    ]
+    statements = [
+        sql
+        for (source, template), files in _plan_statements(look, database.title, lessons).items()
+        if _is_covering(look.files, database, sql := write_statement(database, source, template), files)
+    ]
+    if not statements:
+        return None
+    sql = "\nUNION ALL ".join(statements)
+    try:
+        return CheckedQuery(sql, match_query(look.files, database.run_query(sql)))
+    except SurveyError:
+        return None
+
+
+def _sample_by_column(look: FirstLook, derived: Derived, title: str) -> dict[Column, list[int]]:
+    """Return some derived files for each column that names or mentions their originals, spread over the place."""
+    naming = [(column, names.claims) for column, names in look.columns.items() if column.database == title]
+    samples: defaultdict[Column, list[int]] = defaultdict(list)
+    seen: Counter[Column] = Counter()
+    strides: defaultdict[Column, int] = defaultdict(lambda: 1)
+    for file in derived.list_needed():
+        original = derived.originals[file]
+        columns = [column for column, its_claims in naming if claims.is_naming(its_claims[original])]
+        if (mention := look.mentions[original]) and mention.database == title:
+            columns.append(mention)
+        for column in columns:
+            seen[column] += 1
+            if seen[column] % strides[column] == 0:
+                samples[column].append(file)
+            if len(samples[column]) > EXAMPLES_MAX:
+                del samples[column][::2]
+                strides[column] *= 2
+    return samples
+
+
+def _find_values(
+    files: Files, derived: Derived, database: Database, column: Column, sample: Sequence[int]
+) -> Iterator[_Lesson]:
+    """Yield each file of the sample with a value of the column that names its original."""
+    by_original = defaultdict(list)
+    for file in sample:
+        by_original[derived.originals[file]].append(file)
+    originals = list(by_original)
+    matcher = Matcher(Files(map(files.__getitem__, originals)))
+    for text in database.read([column]):
+        for value in set(text.values.split(SEPARATOR)) if by_original else ():
+            for string, is_json in _list_strings(value.decode(errors="replace")):
+                fits = matcher.match(string.encode(errors="replace"))
+                for number in (each for fit in fits if claims.is_naming(fit.claim) for each in fit.files):
+                    for file in by_original.pop(originals[number], ()):
+                        yield _Lesson(Source(column, is_json), Example(string, files.get_path(file)), file)
+
+
+def _list_strings(value: str) -> Iterator[tuple[str, bool]]:
+    """Yield the strings of a JSON value, each with True, or else the value itself with False."""
+    try:
+        nodes = [json.loads(value)] if value.startswith(("[", "{")) else None
+    except ValueError, RecursionError:
+        nodes = None
+    if nodes is None:
+        yield value, False
+    while nodes:
+        match nodes.pop():
+            case str(string):
+                yield string, True
+            case list(elements):
+                nodes += elements
+            case dict(members):
+                nodes += members.values()
+
+
+def _plan_statements(
+    look: FirstLook, title: str, lessons: Sequence[_Lesson]
+) -> Mapping[tuple[Source, Template], list[int]]:
+    """Return each source with each of its templates, and the files that they must return."""
+    templates = learn_templates([each.example for each in lessons])
+    counts = Counter(templates)
+    groups = defaultdict(list)
+    for lesson, template in zip(lessons, templates, strict=True):
+        if template and counts[template] >= FILES_MIN:
+            groups[lesson.source, template].append(lesson)
+    plan = {}
+    for (source, template), group in sorted(groups.items(), key=lambda each: -len(each[1]))[:STATEMENTS_MAX]:
+        values = [each.example.value for each in group]
+        start = _find_top_folder(values) if source.is_json else ""
+        is_bare = not any("/" in each for each in values)
+        key = source._replace(start=start), shorten_for_bare_names(template) if is_bare else template
+        plan[key] = [each.file for each in group]
+    # A column whose files have no thumbnails yet may get some. `VALUE.*` fits nothing but what is made from its files.
+    for template in {template for _, template in plan if _only_appends(template)}:
+        for column, names in look.columns.items():
+            if column.database == title and names.example and names.example[0] == look.files.get_path(names.example[1]):
+                plan.setdefault((Source(column), template), [])
+    return dict(sorted(plan.items(), key=repr))
+
+
+def _only_appends(template: Template) -> bool:
+    return template[0] == Part() and all(isinstance(each, str) for each in template[1:])
+
+
+def _find_top_folder(values: Sequence[str]) -> str:
+    """Return the first folder of the values, with its slash, if they all have the same and SQL can say it."""
+    folder, *others = {each[: each.find("/") + 1] for each in values}
+    return folder if not others and folder.isprintable() and "\\" not in folder else ""
+
+
+def _is_covering(files: Files, database: Database, sql: str, wanted: Sequence[int]) -> bool:
+    try:
+        matched = match_query(Files(map(files.__getitem__, wanted)), database.run_query(sql))
+    except SurveyError:  # for example, the server is too old for a function, or some JSON is invalid
+        return False
+    return sum(map(bool, matched)) >= len(wanted) * COVERED_SHARE_MIN
