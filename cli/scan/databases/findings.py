@@ -1,0 +1,100 @@
+"""Sorts the files of a first look into the classes of a scan's report. It does no I/O, and keeps no object for a file.
+
+Invariant: a file's class only ever moves towards the start of `FileClass`, where the protected classes are.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from enum import IntEnum
+from typing import NamedTuple, Self
+
+from garbagetruck.cli.scan.inventory import parent_folders
+from garbagetruck.survey.first_look import FirstLook
+from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.columns import Column
+
+
+class FileClass(IntEnum):
+    """The classes of the report. A file gets the first one that fits."""
+
+    LEFT_OUT = 0
+    """The file has gone since it was listed, or no cleanup can name it."""
+    TRACKED = 1
+    KEPT = 2
+    REFERENCED = 3
+    DERIVED = 4
+    MENTIONED = 5
+    YOUNG = 6
+    UNEXPLAINED = 7
+
+
+class Source(NamedTuple):
+    """What names or mentions a file."""
+
+    label: str
+    """A column, a table, or a phrase such as "a symbolic link"."""
+    database: str = ""
+    """The database's title, if the source is in one."""
+
+
+class Findings:
+    """The class of each file, by its number in the listing."""
+
+    def __init__(self, look: FirstLook, name_start: str, young_after_s: float) -> None:
+        self.look = look
+        self.young_after_s = young_after_s
+        self.name_start = name_start
+        """What a file's name in the report has before its path in the place, which is a bucket's prefix."""
+        self.classes = bytearray()
+        self._other_sources: list[Source | None] = [None] * len(look.files)
+        self._columns = [(Source(each.label, each.database), names.claims) for each, names in look.columns.items()]
+        self._tables: dict[Column, Source] = {}
+
+    def classify(self, is_derived: Callable[[int], bool], spared: Mapping[str, Source]) -> Self:
+        """Give each file its class. `spared` has the files and folders that count as mentioned, by their paths."""
+        look = self.look
+        for file, changed_s in enumerate(look.files.changed_s):
+            if look.is_named(file):
+                self.classes.append(FileClass.REFERENCED)
+            elif is_derived(file):
+                self.classes.append(FileClass.DERIVED)
+            elif look.mentions[file]:
+                self.classes.append(FileClass.MENTIONED)
+            else:
+                self.classes.append(FileClass.YOUNG if changed_s > self.young_after_s else FileClass.UNEXPLAINED)
+                if spared and (source := _find_at_or_above(look.files.get_path(file), spared)):
+                    self.protect(file, FileClass.MENTIONED, source)
+        return self
+
+    def protect(self, file: int, kind: FileClass, source: Source | None = None) -> None:
+        """Move a file to this class for a reason outside the databases, unless its class protects it as well."""
+        if kind < self.classes[file]:
+            self.classes[file] = kind
+            self._other_sources[file] = source
+
+    def get_name(self, file: int) -> str:
+        return self.name_start + self.look.files.get_path(file)
+
+    def list_files(self, kind: FileClass) -> Iterator[int]:
+        return (file for file, each in enumerate(self.classes) if each == kind)
+
+    def list_sources(self, file: int) -> list[Source]:
+        """Return the columns that name a referenced file, or the table that mentions a mentioned one."""
+        if source := self._other_sources[file]:
+            return [source]
+        if self.classes[file] == FileClass.REFERENCED:
+            return [source for source, its_claims in self._columns if claims.is_naming(its_claims[file])]
+        if self.classes[file] == FileClass.MENTIONED and (column := self.look.mentions[file]):
+            if column not in self._tables:
+                self._tables[column] = Source(column.table_label, column.database)
+            return [self._tables[column]]
+        return []
+
+    def locate_mention(self, file: int) -> str:
+        """Return the column that mentions a mentioned file, or whatever else does."""
+        place = self._other_sources[file] or self.look.mentions[file]
+        assert place is not None
+        return place.label
+
+
+def _find_at_or_above(path: str, spared: Mapping[str, Source]) -> Source | None:
+    return next((spared[each] for each in (path, *parent_folders(path)) if each in spared), None)
