@@ -22,7 +22,7 @@ from typer.models import CommandInfo
 
 from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import printable, without_passwords
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
@@ -192,7 +192,7 @@ def first_sentence(help_text: str) -> str:
 
 @contextmanager
 def _sanitize_usage_errors() -> Iterator[None]:
-    """Escape control characters and hide tickets in usage errors, before typer prints them.
+    """Escape control characters, and hide tickets and passwords in usage errors, before typer prints them.
 
     Usage errors quote the user's arguments. typer also raises a group's help text as an error, which is left unchanged.
     """
@@ -200,7 +200,7 @@ def _sanitize_usage_errors() -> Iterator[None]:
         yield
     except Exception as error:
         if hasattr(error, "show") and hasattr(error, "message") and type(error).__name__ != "NoArgsIsHelpError":
-            error.message = printable(with_tickets_hidden(error.message))
+            error.message = printable(without_passwords(with_tickets_hidden(error.message)))
         raise
 
 

@@ -12,6 +12,7 @@ from garbagetruck.base.roots import TICKET_PREFIX
 HIDDEN = "[hidden]"
 SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 _TICKET = re.compile(rf"({TICKET_PREFIX}[\w-]{{4}})[\w-]{{20,}}", re.ASCII)
+_PASSWORD = re.compile(r"(://[^\s:/]*:).*(?=@)|([?&\s'](?:ssl)?password=)[^&]*?(?=&|'(?:\s|$)|$)", re.DOTALL)
 
 
 def printable(text: str) -> str:
@@ -30,6 +31,11 @@ def redact_secrets(text: str, secrets: Iterable[str]) -> str:
 def without_tickets(text: str) -> str:
     """Redact each ticket in the text, keeping only its prefix and a part of its checksum."""
     return _TICKET.sub(rf"\1{HIDDEN}", text)
+
+
+def without_passwords(text: str) -> str:
+    """Redact the password of each database's address in the text. Where its end is unclear, more is redacted."""
+    return _PASSWORD.sub(rf"\1\2{HIDDEN}", text)
 
 
 def truncate_message(text: str, characters_max: int) -> str:
