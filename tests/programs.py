@@ -50,3 +50,9 @@ def oldest_postgres():
     """The folder with the programs of the oldest PostgreSQL that is supported, which `make long` installs."""
     folder = Path(sys.prefix, "oldest-postgres")
     return folder / "bin" if (folder / ".installed").exists() else leave_out("PostgreSQL 13")
+
+
+def mysql_server():
+    """Oracle's server, which `make long` installs. MariaDB's has the same name."""
+    folder = Path(sys.prefix, "mysql")
+    return folder / "bin/mysqld" if (folder / ".installed").exists() else leave_out("MySQL")

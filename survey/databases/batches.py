@@ -8,6 +8,8 @@ from garbagetruck.survey.rules.columns import SEPARATOR, Column
 
 type Row = tuple[Any, ...]
 
+UNKNOWN_COLUMNS = "*"
+"""Stands for the columns of a table that cannot be opened. Reading it fails, unless `ignore` covers the table."""
 ROW_BYTES = 32
 """What a row counts besides its values, so that a batch of empty rows ends, too."""
 
@@ -20,6 +22,13 @@ def group_by_table(columns: Iterable[Column]) -> list[list[Column]]:
     return list(tables.values())
 
 
+def add_up(terms: Sequence[str]) -> str:
+    """Return a sum in SQL. It is a balanced tree, because a table may have more columns than an expression levels."""
+    if half := len(terms) // 2:
+        return f"({add_up(terms[:half])} + {add_up(terms[half:])})"
+    return terms[0] if terms else "0"
+
+
 def take_batch(rows: Iterator[Row]) -> tuple[list[Row], int]:
     """Take rows until they have `TEXT_BYTES`, and return them with their bytes. Fewer bytes mean that no row is left.
 
@@ -29,7 +38,7 @@ def take_batch(rows: Iterator[Row]) -> tuple[list[Row], int]:
     size = 0
     for row in rows:
         batch.append(row)
-        size += row[0] + ROW_BYTES
+        size += int(row[0]) + ROW_BYTES
         if size >= TEXT_BYTES:
             break
     return batch, size

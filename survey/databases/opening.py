@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
-
 lazy from garbagetruck.survey.databases.mysql.reader import open_mysql
 lazy from garbagetruck.survey.databases.postgres import open_postgres
 lazy from garbagetruck.survey.databases.sqlite.address import spell_address

@@ -9,10 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from garbagetruck.survey.databases.batches import Row
-
-UNKNOWN_COLUMNS = "*"
-"""Stands for the columns of a virtual table whose module is missing, and whose rows lie in no other table."""
+from garbagetruck.survey.databases.batches import UNKNOWN_COLUMNS, Row
 
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 _INDEX_PARTS = ("_data", "_idx", "_docsize", "_config", "_segments", "_segdir", "_stat", "_node", "_parent")

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from garbagetruck.survey.databases.batches import Row, join_text, take_batch
+from garbagetruck.survey.databases.batches import Row, add_up, join_text, take_batch
 from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.databases.sqlite.catalog import Table, describe_table
 from garbagetruck.survey.errors import Failure, SurveyError
@@ -68,22 +68,16 @@ def _write_select(columns: Sequence[Column], table: Table, after: Row) -> tuple[
         f"CASE WHEN +{name} >= '' COLLATE BINARY THEN {name} END" if column.name in table.numbers else name
         for column, name in zip(columns, names, strict=True)
     ]
-    size = _add_up([f"ifnull(length(CAST({each} AS BLOB)), 0)" for each in values])
+    size = add_up([f"ifnull(length(CAST({each} AS BLOB)), 0)" for each in values])
     key = [quote(name) for name, _ in table.key]
     collations = [f" COLLATE {quote(collation)}" for _, collation in table.key]
     query = f"SELECT {', '.join([size, *values, *key])} FROM {quote(columns[0].table)}"  # noqa: S608  # all is quoted
     marks, parameters = zip(*map(_bind, after), strict=True) if after else ((), ())
     if after:
-        query += f" WHERE ({', '.join(key)}) > ({', '.join(map(str.__add__, marks, collations))})"
+        query += f" WHERE ({', '.join(key)}) > ({', '.join(map(str.__add__, marks, collations, strict=True))})"
     if key:
-        query += f" ORDER BY {', '.join(map(str.__add__, key, collations))}"
+        query += f" ORDER BY {', '.join(map(str.__add__, key, collations, strict=True))}"
     return query, list(parameters)
-
-
-def _add_up(terms: list[str]) -> str:
-    """Return the sum as a balanced tree, because SQLite allows more columns than levels in an expression."""
-    half = len(terms) // 2
-    return f"({_add_up(terms[:half])} + {_add_up(terms[half:])})" if half else terms[0]
 
 
 def _bind(value: object) -> tuple[str, object]:

@@ -1,0 +1,1 @@
+"""Reads one database of a MySQL or MariaDB server."""
