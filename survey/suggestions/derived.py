@@ -92,7 +92,9 @@ def find_derived(look: FirstLook) -> Derived:
                 pattern = _Pattern(b"", b"", b"", b"", pattern.share_min and len(files), pattern.is_plausible)
             numbers[file] = patterns.setdefault(pattern, len(patterns) + 1)
     counts = Counter(numbers)
-    verdicts = {number: (finder.is_likely(each, counts[number]), each.is_plausible) for each, number in patterns.items()}
+    verdicts = {
+        number: (finder.is_likely(each, counts[number]), each.is_plausible) for each, number in patterns.items()
+    }
     for file, number in enumerate(numbers):
         if number:
             is_likely[file], is_plausible = verdicts[number]

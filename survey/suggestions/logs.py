@@ -9,7 +9,8 @@ from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.tables import is_log
 
 _EARLIER_STATE = re.compile(
-    r"draft|snapshot|diff|(?:\A|_)(?:old|prev|previous|before|changes|changeset)(?:_|\Z)|\Aold|serialized", re.IGNORECASE
+    r"draft|snapshot|diff|(?:\A|_)(?:old|prev|previous|before|changes|changeset)(?:_|\Z)|\Aold|serialized",
+    re.IGNORECASE,
 )
 """Matches the name of a column in which a log keeps what a row was, so that the log is a history after all."""
 

@@ -51,15 +51,17 @@ def build_query(look: FirstLook, derived: Derived, database: Database) -> Checke
     statements = [
         sql
         for (source, template), files in _plan_statements(look, database.title, lessons).items()
-        if _is_covering(look.files, database, sql := write_statement(database, source, template), files)
+        if (sql := write_statement(database, source, template)).isprintable()
+        if _is_covering(look.files, database, sql, files)
     ]
     if not statements:
         return None
-    sql = "\nUNION ALL ".join(statements)
+    sql = " UNION ALL ".join(statements)
     try:
-        return CheckedQuery(sql, match_query(look.files, database.run_query(sql)))
+        matched = match_query(look.files, database.run_query(sql))
     except SurveyError:
         return None
+    return CheckedQuery(sql, matched) if any(matched[file] for file in derived.list_needed()) else None
 
 
 def _sample_by_column(look: FirstLook, derived: Derived, title: str) -> dict[Column, list[int]]:

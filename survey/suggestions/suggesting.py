@@ -26,7 +26,9 @@ def suggest(look: FirstLook, databases: Sequence[Database], young_after_s: float
     This reads the databases again, and runs the queries that it suggests. Raise `SurveyError`.
     """
     derived = find_derived(look)
-    queries = {each.title: query for each in databases if (query := build_query(look, derived, each))}
+    naming = {column.database for column in look.columns}
+    built = {each.title: build_query(look, derived, each) for each in databases if each.title in naming}
+    queries = {title: query for title, query in built.items() if query}
     columns = {each.title: each.list_columns() for each in databases}
     logs = {column for own in columns.values() for column in list_ignorable_columns(own, look.columns)}
     is_held = bytes(map(bool, look.claims))
@@ -100,7 +102,9 @@ class _Outlook:
 
     def describe_ignores(self, is_freed: bytes) -> Mapping[str, Ignore]:
         def list_spared(title: str) -> Iterator[int]:
-            return (file for file, by in enumerate(self.mentions) if by and by.database == title and self.is_loose(file))
+            return (
+                file for file, by in enumerate(self.mentions) if by and by.database == title and self.is_loose(file)
+            )
 
         files = self.look.files
         sparing = {by for file, by in enumerate(self.mentions) if by and self.is_loose(file)}
