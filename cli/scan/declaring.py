@@ -116,12 +116,12 @@ def _suggest_query(query: Query) -> Iterator[str]:
 
 
 def _suggest_ignore(ignore: Ignore) -> Iterator[str]:
+    text = "Suggestion: let these tables spare no file, if they only log, cache or index. They can mention a file long"
+    text += f" after its row is gone, and today they alone spare {_describe(ignore.spares)}."
+    if ignore.frees.files:
+        text += f" Together with `unnamed`, this frees {_describe(ignore.frees)} now."
     yield ""
-    yield from explain(
-        f"Suggestion: let these tables spare no file, if they only log, cache or index. They alone mention"
-        f" {_describe(ignore.spares)}, and will go on mentioning files whose rows are deleted."
-        + (f" Together with `unnamed`, this frees {_describe(ignore.frees)} now." if ignore.frees.files else "")
-    )
+    yield from explain(text)
     yield f"# ignore = {quote_all(filter(can_quote, ignore.patterns))}"
 
 

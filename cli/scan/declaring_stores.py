@@ -12,7 +12,6 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cli.scan.declaring_toml import explain, make_key, quote, quote_all
 from garbagetruck.cluster.handlers import CONTROL
 from garbagetruck.survey.errors import Failure, SurveyError
-
 lazy from garbagetruck.cluster.handlers.azure.account import AccountError, parse_connection_string
 
 CONNECTION_STRING = "AZURE_STORAGE_CONNECTION_STRING"

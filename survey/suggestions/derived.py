@@ -157,9 +157,9 @@ class _Finder:
         is_near = its_folder in (folder, folder.rpartition(b"/")[0])
         label = strip_extension(suffix) if suffix.rfind(b".") else b""
         has_size = any(map(_HAS_SIZE.search, (prefix, label, folder.removeprefix(its_folder))))
-        if suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique):
-            if folder != its_folder or kind.shape in self._named_by_shape:
-                return None  # the folder `images` has nothing to do with a file `images.jpg`
+        is_folder_by_stem = suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique)
+        if is_folder_by_stem and (folder != its_folder or kind.shape in self._named_by_shape):
+            return None  # the folder `images` has nothing to do with a file `images.jpg`
         if not is_whole_name and _SECOND_UPLOAD.match(suffix) and not (is_unique and has_size):
             share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN, False
         elif is_unique or (is_whole_name and suffix and folder == its_folder):

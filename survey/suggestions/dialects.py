@@ -85,7 +85,7 @@ def write_statement(database: Database, source: Source, template: Template) -> s
     if key == len(template) - 1:
         conditions.append(f"{pieces[key]} NOT LIKE '%*'")
     path = f"CONCAT({', '.join(pieces)})" if database.kind == "mysql" else " || ".join(pieces)
-    return f"SELECT {path} FROM {tables} WHERE {' AND '.join(conditions)}"
+    return f"SELECT {path} FROM {tables} WHERE {' AND '.join(conditions)}"  # noqa: S608  # all parts are quoted
 
 
 def _write_part(dialect: _Dialect, value: str, part: Part) -> str:

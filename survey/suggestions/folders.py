@@ -48,7 +48,7 @@ class _Tally:
 
 
 def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
-    """Return the entries for `unnamed` that have any file which nothing names, beginning with the most such files."""
+    """Return the entries for `unnamed` with the most files that nothing names, or none if there is no such file."""
     tallies = _count_by_shape(files, standings)
     refused = {
         folder
@@ -63,7 +63,7 @@ def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
         above = (each for each in _list_folders_down_to(take_fixed_start(shape)) if each in starts)
         if (folder := next((each for each in above if each not in refused), None)) is not None:
             gains[folder] = gains.get(folder, 0) + tally.files - tally.named
-    best = sorted(filter(gains.__getitem__, gains), key=lambda each: (-gains[each], each))
+    best = sorted(gains, key=lambda each: (-gains[each], each)) if any(gains.values()) else []
     entries = (each.decode(errors="surrogateescape") + "/" if each else WHOLE_PLACE for each in best)
     return [each for each in entries if each.isprintable()][:FOLDERS_MAX]
 

@@ -1,11 +1,11 @@
 """Builds the query that names the derived files of a database's rows, and checks it by running it.
 
-The query also reads the drafts and histories that alone mention some originals, so that their thumbnails stay with them.
+The query also reads drafts and histories, so that a thumbnail stays as long as its original does.
 """
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from garbagetruck.survey.databases.interface import Database
@@ -16,6 +16,7 @@ from garbagetruck.survey.rules.columns import SEPARATOR, Column
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.matching import Matcher
 from garbagetruck.survey.rules.query import match_query
+from garbagetruck.survey.rules.tables import is_history
 from garbagetruck.survey.suggestions.derived import FILES_MIN, Derived
 from garbagetruck.survey.suggestions.dialects import Source, write_statement
 from garbagetruck.survey.suggestions.templates import Example, Part, Template, learn_templates, shorten_for_bare_names
@@ -25,6 +26,9 @@ EXAMPLES_MAX = 1_000
 STATEMENTS_MAX = 40
 COVERED_SHARE_MIN = 0.9
 """A statement is suggested only if it really returns this share of the examples from which it was learned."""
+
+
+type _Statement = tuple[Source, Template]
 
 
 class CheckedQuery(NamedTuple):
@@ -41,16 +45,23 @@ class _Lesson(NamedTuple):
     file: int
 
 
-def build_query(look: FirstLook, derived: Derived, database: Database) -> CheckedQuery | None:
-    """Return the query, or None if too few files follow from the values of this database. Raise `SurveyError`."""
+def build_query(
+    look: FirstLook, derived: Derived, in_drafts: Mapping[int, Column], database: Database
+) -> CheckedQuery | None:
+    """Return the query, or None if too few files follow from the values of this database. Raise `SurveyError`.
+
+    `in_drafts` has the originals in use that no declared column names, each with a column that has it.
+    """
     lessons = [
         lesson
-        for column, files in _sample_by_column(look, derived, database.title).items()
+        for column, files in _sample_by_column(look, derived, in_drafts, database.title).items()
         for lesson in _find_values(look.files, derived, database, column, files)
     ]
+    plan = _plan_statements(lessons)
+    plan = dict.fromkeys(_list_further_statements(look, database, plan), ()) | plan
     statements = [
         sql
-        for (source, template), files in _plan_statements(look, database.title, lessons).items()
+        for (source, template), files in sorted(plan.items(), key=lambda each: repr(each[0]))
         if (sql := write_statement(database, source, template)).isprintable()
         if _is_covering(look.files, database, sql, files)
     ]
@@ -64,7 +75,9 @@ def build_query(look: FirstLook, derived: Derived, database: Database) -> Checke
     return CheckedQuery(sql, matched) if any(matched[file] for file in derived.list_needed()) else None
 
 
-def _sample_by_column(look: FirstLook, derived: Derived, title: str) -> dict[Column, list[int]]:
+def _sample_by_column(
+    look: FirstLook, derived: Derived, in_drafts: Mapping[int, Column], title: str
+) -> dict[Column, list[int]]:
     """Return some derived files for each column that names or mentions their originals, spread over the place."""
     naming = [(column, names.claims) for column, names in look.columns.items() if column.database == title]
     samples: defaultdict[Column, list[int]] = defaultdict(list)
@@ -73,7 +86,7 @@ def _sample_by_column(look: FirstLook, derived: Derived, title: str) -> dict[Col
     for file in derived.list_needed():
         original = derived.originals[file]
         columns = [column for column, its_claims in naming if claims.is_naming(its_claims[original])]
-        if (mention := look.mentions[original]) and mention.database == title:
+        if (mention := in_drafts.get(original)) and mention.database == title:
             columns.append(mention)
         for column in columns:
             seen[column] += 1
@@ -121,9 +134,7 @@ def _list_strings(value: str) -> Iterator[tuple[str, bool]]:
                 nodes += members.values()
 
 
-def _plan_statements(
-    look: FirstLook, title: str, lessons: Sequence[_Lesson]
-) -> Mapping[tuple[Source, Template], list[int]]:
+def _plan_statements(lessons: Sequence[_Lesson]) -> dict[_Statement, Sequence[int]]:
     """Return each source with each of its templates, and the files that they must return."""
     templates = learn_templates([each.example for each in lessons])
     counts = Counter(templates)
@@ -131,19 +142,36 @@ def _plan_statements(
     for lesson, template in zip(lessons, templates, strict=True):
         if template and counts[template] >= FILES_MIN:
             groups[lesson.source, template].append(lesson)
-    plan = {}
+    plan: dict[_Statement, Sequence[int]] = {}
     for (source, template), group in sorted(groups.items(), key=lambda each: -len(each[1]))[:STATEMENTS_MAX]:
         values = [each.example.value for each in group]
         start = _find_top_folder(values) if source.is_json else ""
         is_bare = not any("/" in each for each in values)
         key = source._replace(start=start), shorten_for_bare_names(template) if is_bare else template
         plan[key] = [each.file for each in group]
-    # A column whose files have no thumbnails yet may get some. `VALUE.*` fits nothing but what is made from its files.
-    for template in {template for _, template in plan if _only_appends(template)}:
-        for column, names in look.columns.items():
-            if column.database == title and names.example and names.example[0] == look.files.get_path(names.example[1]):
-                plan.setdefault((Source(column), template), [])
-    return dict(sorted(plan.items(), key=repr))
+    return plan
+
+
+def _list_further_statements(look: FirstLook, database: Database, plan: Collection[_Statement]) -> Iterator[_Statement]:
+    """Yield statements that have no file yet, but may get some: for the other columns of paths, and for histories."""
+    of_paths = [
+        column
+        for column, names in look.columns.items()
+        if column.database == database.title
+        if names.example and names.example[0] == look.files.get_path(names.example[1])
+    ]
+    histories = list(filter(is_history, database.list_columns())) if plan else []
+    for source, template in plan:
+        if source.column in of_paths and _only_appends(template):
+            yield from ((Source(each), template) for each in of_paths)
+        if source.column in look.columns:
+            yield from ((source._replace(column=each), template) for each in histories if _is_copy(each, source.column))
+
+
+def _is_copy(history: Column, column: Column) -> bool:
+    """Return True for `shop_historicalphoto.image` and `shop_photo.image`."""
+    subject = column.table.lower().rpartition("_")[2].removesuffix("s")
+    return history.name == column.name and subject in history.table.lower()
 
 
 def _only_appends(template: Template) -> bool:

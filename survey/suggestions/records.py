@@ -41,7 +41,7 @@ class Query:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ignore:
-    """The logs, caches and indexes of one database that mention files which nothing else does."""
+    """The logs, caches and indexes of one database that mention files, and so would spare them."""
 
     patterns: Sequence[str]
     """Each covers exactly one table."""

@@ -1,0 +1,85 @@
+"""The searches that suggestions need beyond those of a first look. None reads unless it has files to look for."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, groupby
+
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.first_look import FirstLook
+from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.columns import Column, Text
+from garbagetruck.survey.rules.evidence import Evidence, list_needles
+from garbagetruck.survey.rules.search import find_mentions
+from garbagetruck.survey.suggestions.derived import MENTIONED, Derived
+from garbagetruck.survey.suggestions.logs import list_ignorable_columns
+from garbagetruck.survey.suggestions.shapes import find_shape
+
+NAMED_SAMPLES = 2_000
+
+
+class Searches:
+    """Searches the databases of a first look. All methods raise `SurveyError`."""
+
+    def __init__(self, look: FirstLook, databases: Sequence[Database]) -> None:
+        self._look = look
+        self._databases = {each.title: each for each in databases}
+        by_database = [each.list_columns() for each in databases]
+        self.logs = {column for own in by_database for column in list_ignorable_columns(own, look.columns)}
+        """The columns that may be ignored."""
+        self.others = [column for column in chain.from_iterable(by_database) if column not in self.logs]
+
+    def find_mentions(self) -> list[Column | None]:
+        """Return a column for each file that a survey's search would find. It is a log's only if no other has it.
+
+        A first look also takes it as a mention if a column has the id or the folder of a file. A survey does not.
+        """
+        mentions: list[Column | None] = [None] * len(self._look.files)
+        wanted = self._as_never_named(file for file, by in enumerate(self._look.mentions) if by)
+        for file, column in find_mentions(wanted, lambda: self._read([*self.others, *sorted(self.logs)])):
+            mentions[file] = column
+        return mentions
+
+    def find_originals_in_use(self, derived: Derived) -> dict[int, Column]:
+        """Return the originals that no column names, but that a draft or the like has in the way that rows name files.
+
+        That leaves out a file `image.jpg` whose row is gone, and which only the title of another upload mentions.
+        """
+        files = self._look.files
+        originals = {derived.originals[file] for file in derived.list_needed()}
+        paths = {file: files.get_raw_path(file) for file in originals if derived.states[file] == MENTIONED}
+        usual = self._find_usual_claims({_find_shape_of(path) for path in paths.values()})
+        column = next(iter(self._look.columns), None)
+        wanted = (
+            (file, list_needles(path, Evidence(0, 0, column, usual.get(_find_shape_of(path), claims.BY_NAME))))
+            for file, path in paths.items()
+        )
+        return dict(find_mentions(wanted, lambda: self._read(self.others)))
+
+    def list_logs_with_files(self, spared: Sequence[int]) -> list[Column]:
+        """Return a column of each log that mentions one of these files, or a named file that it would spare later."""
+        look = self._look
+        named = list(filter(look.is_named, range(0, len(look.files), 1 + len(look.files) // NAMED_SAMPLES)))
+        found = []
+        for _, table in groupby(sorted(self.logs), lambda each: (each.database, each.table_label)):
+            read = partial(self._read, list(table))
+            found += {column for _, column in find_mentions(self._as_never_named(chain(spared, named)), read)}
+        return found
+
+    def _find_usual_claims(self, shapes: Collection[bytes]) -> dict[bytes, int]:
+        """Return, for each of these shapes, the least exact claim by which a column names a file in such a folder."""
+        usual: dict[bytes, int] = {}
+        for file, claim in enumerate(self._look.claims if shapes else ()):
+            if claims.is_naming(claim) and (shape := _find_shape_of(self._look.files.get_raw_path(file))) in shapes:
+                usual[shape] = min(claim, usual.get(shape, claim))
+        return usual
+
+    def _as_never_named(self, files: Iterable[int]) -> Iterator[tuple[int, set[bytes]]]:
+        return ((file, list_needles(self._look.files.get_raw_path(file), None)) for file in files)
+
+    def _read(self, columns: Iterable[Column]) -> Iterator[Text]:
+        for title, own in groupby(columns, lambda each: each.database):
+            yield from self._databases[title].read(list(own))
+
+
+def _find_shape_of(path: bytes) -> bytes:
+    return find_shape(path.rpartition(b"/")[0])
