@@ -20,6 +20,9 @@ DEVELOPMENT := $(VENV)/.dev-installed
 FIXED_DISK := $(VENV)/.fixed-disk
 PROGRAMS := $(VENV)/programs/.installed
 OLDEST_POSTGRES := $(VENV)/oldest-postgres/.installed
+MYSQL := $(VENV)/mysql/.installed
+APPLICATIONS := $(VENV)/applications/.installed
+FOR_LONG_TESTS := $(OLDEST_POSTGRES) $(MYSQL) $(APPLICATIONS)
 NODE_PACKAGES := $(VENV)/node/.installed $(VENV)/javascript/.installed $(VENV)/azurite/.installed
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
@@ -47,7 +50,7 @@ up: $(RUNTIME) ## a three-node cluster in the foreground; Ctrl-C stops it
 	$(BIN)/garbagetruck up
 
 # About six minutes. BENCH="--scenario acquire --duration 10s" runs a part; see docs/reference/measurements.md.
-bench: $(VENV)/.bench-installed ## the benchmark suite
+bench: $(DEVELOPMENT) $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Takes an hour or more, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
@@ -60,7 +63,7 @@ measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGE
 # Each part has a time limit, and runs even if another has failed.
 # Its clusters see the disk of a fixed size, as those of the tests do.
 # CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
-chaos: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) ## the long chaos and simulation run
+chaos: $(DEVELOPMENT) $(PROGRAMS) $(FOR_LONG_TESTS) $(NODE_PACKAGES) ## the long chaos and simulation run
 	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}" /tmp .) $(BIN)/python tools/run_chaos.py $(CHAOS)
 
 # The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.
@@ -90,7 +93,7 @@ quick: ## the static checks, and the tests that are quick by their recorded dura
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
 # Four workers for two cores, because many tests wait. A file stays on one worker, with its clusters.
-long: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) $(COMPILED) ## the long tests, and the randomized ones with a new seed
+long: $(DEVELOPMENT) $(PROGRAMS) $(FOR_LONG_TESTS) $(NODE_PACKAGES) $(COMPILED) ## the long tests, and the randomized ones with a new seed
 	$(NO_AUTHORITIES) $(BIN)/python -m pytest --numprocesses 4 --dist loadfile --no-loadscope-reorder --durations 20 \
 		-m "(long or randomized) and not deploy" $(PYTEST)
 
@@ -220,6 +223,14 @@ $(DEPLOY_PROGRAMS): tests/deploy/programs.yml | $(BIN)/python
 
 $(OLDEST_POSTGRES): tests/oldest-postgres.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
+
+$(MYSQL): tests/mysql.yml | $(BIN)/python
+	@$(CONDA_INSTALL)
+
+$(APPLICATIONS): tests/applications/requirements.txt | $(BIN)/python
+	rm -rf $(@D) && $(BIN)/python -m venv $(@D)
+	$(@D)/$(PIP) --requirement $<
+	@touch $@
 
 $(ETCD): tools/measurements/etcd.yml | $(BIN)/python
 	@$(CONDA_INSTALL)

@@ -14,6 +14,8 @@ from tests.architecture.checkout import ROOT, committed_paths, committed_texts, 
 REQUIREMENTS_FILES = [
     str(path) for path in committed_paths() if path.match("requirements*.txt") and path.parts[0] != "examples"
 ]
+APPLICATIONS = "tests/applications/requirements.txt"
+ONE_ENVIRONMENT = [each for each in REQUIREMENTS_FILES if each != APPLICATIONS]
 
 # Written in pieces, so that this file does not find itself.
 INDEX_ADDRESS = re.compile(
@@ -47,9 +49,9 @@ def test_requirements_are_exact_pins(name: str) -> None:
         assert re.fullmatch(r"#.*|[a-z0-9][a-z0-9.-]*==[0-9][0-9a-z.+]*(; sys_platform != 'win32')?", line), line
 
 
-def pinned():
+def pinned(file_names=ONE_ENVIRONMENT):
     pins = {}
-    for file_name in REQUIREMENTS_FILES:
+    for file_name in file_names:
         for line in (ROOT / file_name).read_text(encoding="utf-8").splitlines():
             if not line.startswith("#"):
                 name, version = line.partition(";")[0].split("==")
@@ -62,7 +64,7 @@ def test_ceilings_admit_only_the_tested_series():
     project, pins = project_table()["project"], pinned()
     asked = map(Requirement, chain(project["dependencies"], *project["optional-dependencies"].values()))
     ceilings = {each.name: bound.version for each in asked for bound in each.specifier if bound.operator == "<"}
-    tested = {name: Version(pins[name]) for name in ("botocore", "lightkube", "typer")}
+    tested = {name: Version(pins[name]) for name in ("botocore", "lightkube", "pymysql", "typer")}
     assert ceilings == {name: f"{each.major}.{each.minor + 1}" for name, each in tested.items()}
 
 
@@ -73,18 +75,22 @@ def test_light_client_has_no_ceiling():
 
 def test_pins_satisfy_declared_requirements() -> None:
     table = project_table()
+    groups = table["dependency-groups"]
     asked = [
         *table["project"]["dependencies"],
         *(line for extra in table["project"]["optional-dependencies"].values() for line in extra),
-        *(line for group in table["dependency-groups"].values() for line in group),
+        *(line for name, group in groups.items() if name != "applications" for line in group),
     ]
-    pins = pinned()
-    unserved = [
+    assert unserved(asked, pinned()) == [], "run `make pins`"
+    assert unserved(groups["applications"], pinned([APPLICATIONS])) == [], "run `make pins`"
+
+
+def unserved(asked, pins):
+    return [
         line
         for line in asked
         if not Requirement(line).specifier.contains(pins.get(canonicalize_name(Requirement(line).name), "0"))
     ]
-    assert unserved == [], "run `make pins`"
 
 
 def test_symlinks_resolve_inside_repository() -> None:

@@ -31,6 +31,7 @@ SUITES = {
     " integration/cleanup/test_s3_google.py"
     " integration/cleanup/test_s3_handler.py integration/cleanup/test_sql_handler.py",
     "azure": "integration/cleanup/azure_blobs",
+    "databases": "integration/survey/test_mysql.py integration/survey/test_mysql_sessions.py",
     "fixture": "integration/testing",
 }
 """The tests that depend most on how libraries behave."""

@@ -121,8 +121,11 @@ class Connection:
         self._is_streaming = True
         try:
             with self._converting_errors(), self._driver.cursor(SSCursor) as cursor:
-                cursor.execute(statement)
-                yield from cursor.fetchall_unbuffered()
+                try:
+                    cursor.execute(statement)
+                    yield from cursor.fetchall_unbuffered()
+                finally:
+                    self._forget_lost_rows(cursor)
         finally:
             self._is_streaming = False
 
@@ -133,6 +136,12 @@ class Connection:
     def close(self) -> None:
         with suppress(pymysql.Error):
             self._driver.close()
+
+    def _forget_lost_rows(self, cursor: SSCursor) -> None:
+        """Keep the driver from reading a stream to its end on a closed socket, which would hide the real error."""
+        result = vars(cursor)["_result"]
+        if result and not self._driver.open:
+            result.unbuffered_active = False
 
     @contextmanager
     def _converting_errors(self) -> Iterator[None]:
