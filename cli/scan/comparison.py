@@ -3,7 +3,7 @@
 The steps are:
 
 1. List the store, and ask the cluster which things it tracks or has kept, and which are held by rows.
-2. Read the references, and match them to the things.
+2. Read the references, from databases and from lists, and match them to the things.
 3. Check the store again for things that changed in the meantime.
 4. Search the raw text of the references for the names of the remaining things.
 
@@ -32,14 +32,12 @@ from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thin
 from garbagetruck.cli.scan.linked import LinkedThings
 from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.only_places import OnlyPlaces
+from garbagetruck.cli.scan.progress import Advance
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Cleanup, Inspection, Standing, TargetStanding, Truck
 from garbagetruck.survey.places.folder import LINK
 from garbagetruck.survey.places.interface import Skipped
-
-Advance = Callable[[int], None]
-"""A progress callback, which receives the number of rows that were just processed."""
 
 PAGE_ROWS_MAX = 1_000
 KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
@@ -85,19 +83,27 @@ class Comparison:
         a resource, and a restore from backup may have lost the record that it was kept.
         """
 
-    async def read_store(self, truck: Truck, advance: Advance, only_places: OnlyPlaces | None = None) -> None:
-        """List the store, ask the cluster about each thing's target, and add the things to the inventory.
+    async def add_host_to_template(self, truck: Truck) -> None:
+        """Add the `host` parameter to the cleanup template, if its handler has a separate worker on each host."""
+        template = self._template
+        hosting = await Hosting(self.store.host).fetch_handlers(truck)
+        if hosting.per_host.get(template.handler):
+            self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
+
+    async def read_store(
+        self, rows: Iterator[Row | Skipped], truck: Truck, advance: Advance, only_places: OnlyPlaces | None = None
+    ) -> None:
+        """Ask the cluster about the target of each row of the store's listing, and add the things to the inventory.
 
         With `only_places`, raise `OutsidePlacesError` as soon as the rows cannot stand in for a list of references.
         """
-        await self._add_host_to_template(truck)
         if only_places and not self._needs_fields:  # so that a store in a place is told why it cannot be listed
             only_places.note(await truck.inspect_targets([self._template.fill(self._make_up_row())]))
 
         async def inspect_page_of_targets(page: list[Row | Skipped]) -> Inspection:
             return await truck.inspect_targets([self._template.fill(each) for each in page if isinstance(each, Row)])
 
-        async with aclosing(_request_pages_pipelined(self.store.rows(), inspect_page_of_targets)) as pages:
+        async with aclosing(_request_pages_pipelined(rows, inspect_page_of_targets)) as pages:
             async for page, answers in pages:
                 if only_places:
                     only_places.check(answers)
@@ -113,13 +119,6 @@ class Comparison:
             only_places.require_place()
         if isinstance(self.store, ListedStore):
             self.inventory.skip_things_that_contain_others()
-
-    async def _add_host_to_template(self, truck: Truck) -> None:
-        """Add the `host` parameter to the cleanup template, if its handler has a separate worker on each host."""
-        template = self._template
-        hosting = await Hosting(self.store.host).fetch_handlers(truck)
-        if hosting.per_host.get(template.handler):
-            self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
     async def _record_skipped_entries(self, truck: Truck, skipped: list[Skipped]) -> None:
         """Record the entries that the scan skipped because no cleanup can delete them.

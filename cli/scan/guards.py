@@ -52,6 +52,12 @@ def find_reasons_to_distrust_scan(inventory: Inventory) -> dict[Doubt, str]:
     return found
 
 
+def add_doubt(doubts: dict[Doubt, str], doubt: Doubt, warning: str) -> None:
+    """Add a warning, unless it is empty, to those that the same value of --allow overrides."""
+    if warning:
+        doubts[doubt] = f"{doubts[doubt]}. And {warning}" if doubt in doubts else warning
+
+
 def _describe_unmatched_references(references: ReferenceList, example_name: str) -> str:
     """Return a warning if too many references of one list match nothing in the store, and otherwise "".
 

@@ -33,8 +33,10 @@ class ThingClass(IntEnum):
     KEPT = 1
     REFERENCED = 2
     YOUNG = 3
-    MENTIONED = 4
-    UNEXPLAINED = 5
+    IN_DATABASE = 4
+    """A database of --database needs the thing. The report of such a scan has its own classes, which say how."""
+    MENTIONED = 5
+    UNEXPLAINED = 6
 
 
 class Thing(msgspec.Struct, gc=False):
@@ -71,6 +73,11 @@ class Tally:
         self.bytes += size or 0
         if len(self.samples) < SAMPLES_MAX:
             self.samples.append(sample)
+
+    def absorb(self, other: Tally) -> None:
+        self.count += other.count
+        self.bytes += other.bytes
+        self.samples += other.samples[: SAMPLES_MAX - len(self.samples)]
 
 
 @dataclass(slots=True)
@@ -130,6 +137,8 @@ class Inventory:
         the file's `name`, and the `place` in the list where it was found.
         """
         self._covering: set[str] = set()
+        self._keys_of_other_names: dict[str, str] = {}
+        """The key of each scanned name that shares its target with an earlier one."""
         self._unmatched_by_list: list[set[str]] = []
         """For each reference list, the keys that it added to `unmatched` and `refused`."""
 
@@ -144,6 +153,14 @@ class Inventory:
         known = self.things.setdefault(key, thing)
         known.kind = min(known.kind, thing.kind)
         known.is_held_by_rows |= thing.is_held_by_rows
+        if known.name != thing.name:
+            self._keys_of_other_names[thing.name] = key
+
+    def index_by_name(self) -> dict[str, Thing]:
+        """Return the things by the names under which they were scanned."""
+        others = {name: self.things[key] for name, key in self._keys_of_other_names.items() if key in self.things}
+        others.update((thing.name, thing) for thing in self.things.values())
+        return others
 
     def record_skipped_entry(self, name: str, why: str, size: int | None = None) -> None:
         self.skipped.add(printable(f"{name}: {why}"), size)

@@ -10,7 +10,7 @@ from garbagetruck.cli.arguments.flags import Output
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_record, print_rows
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
-CLASSES = {each: each.name.lower() for each in ThingClass}
+CLASSES = {each: each.name.lower() for each in ThingClass if each is not ThingClass.IN_DATABASE}
 PREFIXES_MAX = 10_000
 """The most prefixes that are counted separately. Further prefixes are combined under "(others)"."""
 PREFIXES_SHOWN_MAX = 20
@@ -28,7 +28,7 @@ LIST_COLUMNS = (
 
 def build_report_fields(inventory: Inventory) -> dict[str, object]:
     """Return the fields of the scan's report, as they appear in the JSON output."""
-    totals = {each: Tally() for each in ThingClass}
+    totals = {each: Tally() for each in CLASSES}
     for thing in inventory.things.values():
         totals[thing.kind].add(thing.name, thing.size)
     return {
@@ -36,6 +36,14 @@ def build_report_fields(inventory: Inventory) -> dict[str, object]:
         "missing": asdict(inventory.missing),
         "skipped": asdict(inventory.skipped),
         "prefixes": _group_by_prefix(inventory.things.values()),
+        **build_fields_of_references(inventory),
+        "mentions": inventory.mentions,
+    }
+
+
+def build_fields_of_references(inventory: Inventory) -> dict[str, object]:
+    """Return the fields that tell of the lists, and of the rows that the cluster has asked."""
+    return {
         "unknown_sizes": sum(each.size is None for each in inventory.things.values()),
         "in_places": sum(each.is_in_place for each in inventory.things.values()),
         "held_by_rows": sum(each.is_held_by_rows for each in inventory.things.values()),
@@ -45,7 +53,6 @@ def build_report_fields(inventory: Inventory) -> dict[str, object]:
             "refused": len(inventory.refused),
         },
         "lists": list(map(asdict, inventory.lists)),
-        "mentions": inventory.mentions,
     }
 
 
@@ -98,7 +105,11 @@ def print_report(output: Output, fields: Fields) -> None:
         print_rows(output, prefixes[:PREFIXES_SHOWN_MAX], by_prefix, "")
         if len(prefixes) > PREFIXES_SHOWN_MAX:
             print_data(f"and {len(prefixes) - PREFIXES_SHOWN_MAX:,} more, which -o json shows")
-    if fields["lists"]:
+    print_lists(output, fields)
+
+
+def print_lists(output: Output, fields: Fields) -> None:
+    if fields.get("lists"):
         print_data("")
         print_rows(output, fields["lists"], LIST_COLUMNS, "")
 

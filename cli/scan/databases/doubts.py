@@ -20,15 +20,18 @@ VALUE_CHARACTERS_MAX = 100
 _IN_USE = (FileClass.TRACKED, FileClass.KEPT, FileClass.REFERENCED, FileClass.DERIVED)
 
 
-def find_doubts(summary: Summary) -> dict[Doubt, str]:
-    """Return each sign that files in use may look unexplained, with a warning to print."""
+def find_doubts(summary: Summary, unreadable: str) -> dict[Doubt, str]:
+    """Return each sign that files in use may look unexplained, with a warning to print.
+
+    `unreadable` describes a symbolic link that could not be followed, if there is one.
+    """
     findings = summary.findings
     found = {
         Doubt.EMPTY: _describe_database_without_names(findings),
         Doubt.UNMATCHED: _describe_columns_without_files(findings),
         Doubt.LOOKALIKE: _describe_mentions(findings),
         Doubt.MAJORITY: _describe_unexplained_folders(summary),
-        Doubt.UNVERIFIED: _describe_newer_files(findings),
+        Doubt.UNVERIFIED: ". And ".join(filter(None, (_describe_newer_files(findings), unreadable))),
     }
     return {doubt: text for doubt, text in found.items() if text}
 

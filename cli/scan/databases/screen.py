@@ -9,13 +9,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from typing import NamedTuple
 
-from rich.cells import cell_len, set_cell_size
+lazy from rich.cells import cell_len, set_cell_size
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
-from garbagetruck.cli.output.render import GAP, Fields
+from garbagetruck.cli.arguments.flags import Output
+from garbagetruck.cli.output.render import GAP, Fields, print_data, print_record
 from garbagetruck.cli.scan.inventory import Tally
+from garbagetruck.cli.scan.report import print_lists
 
 LINES_MAX = 20
 """With the notes that follow the report and the shell's prompt, these fill a screen of 24 lines."""
@@ -48,8 +50,15 @@ class _Section(NamedTuple):
     rows: Sequence[_Row]
 
 
-def format_report(fields: Fields, older_than_ms: int, *, is_wide: bool) -> str:
-    """Return the report for the fields that `-o json` would print."""
+def print_report(output: Output, fields: Fields, older_than_ms: int) -> None:
+    if output.is_structured:
+        print_record(output, fields, (), "")
+        return
+    print_data(_format_report(fields, older_than_ms, is_wide=output is Output.WIDE))
+    print_lists(output, fields)
+
+
+def _format_report(fields: Fields, older_than_ms: int, *, is_wide: bool) -> str:
     sections = list(_list_sections(fields, format_duration(older_than_ms)))
     databases = fields["databases"]
     legend = [printable(f"[{number}] {title}") for number, title in enumerate(databases, 1) if databases[1:]]
@@ -72,7 +81,7 @@ def _list_sections(fields: Fields, older_than: str) -> Iterator[_Section]:
             yield _Section(heading, sorted(_list_rows(fields, name), key=_rank_row))
     lacking = [each for each in fields["columns"] if each["missing"]["count"]]
     rows = [_Row("-", _label(fields, each, "column"), Tally(**each["missing"])) for each in lacking]
-    heading = f"missing: {counted(fields['missing']['count'], 'value')} in rows, for which no file is here"
+    heading = f"missing: {counted(fields['missing']['count'], 'value')}, for which no file is here"
     yield _Section(heading, sorted(rows, key=_rank_row))
     if count := fields["skipped"]["count"]:
         yield _Section(printable(f"skipped: {count:,}, such as {fields['skipped']['samples'][0]}"), ())
@@ -145,7 +154,9 @@ def _format_cells(row: _Row) -> tuple[str, ...]:
 
 def _format_samples(row: _Row, room: int | None) -> str:
     """Return as many samples as there is room for, without the folder that the row begins with."""
-    samples = [printable(each.removeprefix(row.folder) if row.folder.endswith("/") else each) for each in row.tally.samples]
+    samples = [
+        printable(each.removeprefix(row.folder) if row.folder.endswith("/") else each) for each in row.tally.samples
+    ]
     if room is None:
         return ", ".join(samples)
     while samples[1:] and cell_len(", ".join(samples)) > room:

@@ -14,8 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.base.hosts import ensure_host_id
-from garbagetruck.cli.commands import scan as command
-from garbagetruck.cli.scan import comparison, folder
+from garbagetruck.cli.scan import comparison, folder, import_file
 from garbagetruck.survey.places import folder as folder_place
 from tests.cluster_fixtures.pages import Reader, blocks
 
@@ -324,7 +323,7 @@ def test_import_file_is_whole_or_unchanged(site, monkeypatch):
 def test_import_file_fits_one_import(site, monkeypatch):
     site.plant(*"abcdef")
     site.refer(*"abc")
-    monkeypatch.setattr(command, "LINES_MAX", 2)
+    monkeypatch.setattr(import_file, "LINES_MAX", 2)
     assert "scan again for the other 1" in site.scan(IMPORTING).stderr
     assert len(Path("garbage").read_text().splitlines()) == 2
 

@@ -1,0 +1,116 @@
+"""The steps of `scan --database` that read the place and the databases. They block, and raise `SurveyError`.
+
+The databases are opened first, so that a wrong address or a missing right shows before the long listing. They are read
+only after the listing, so that a file which is uploaded meanwhile cannot be listed without its row.
+"""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from itertools import batched
+from pathlib import Path
+
+from garbagetruck.base.files import create_file
+from garbagetruck.base.plurals import counted
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.render import fail, print_note
+from garbagetruck.cli.scan.databases.findings import Findings, Source
+from garbagetruck.cli.scan.progress import show_count, show_reading
+from garbagetruck.cli.scan.request import Request, check_import_file
+from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.databases.opening import open_database
+from garbagetruck.survey.first_look import take_first_look
+from garbagetruck.survey.places.bucket import BucketPlace
+from garbagetruck.survey.places.folder import FolderPlace
+from garbagetruck.survey.rules.columns import Text
+from garbagetruck.survey.rules.files import File, Files
+from garbagetruck.survey.suggestions.derived import find_derived
+from garbagetruck.survey.suggestions.records import NO_FILE
+lazy from garbagetruck.cli.scan.declaring import render_handlers
+lazy from garbagetruck.survey.databases.sqlite.address import find_file
+lazy from garbagetruck.survey.suggestions.suggesting import suggest
+
+FILES_PER_ADVANCE = 1_000
+LINK = Source("(a symbolic link)")
+OWN_FILE = Source("(the database's own file)")
+SQLITE_ENDINGS = ("", "-wal", "-shm", "-journal")
+
+
+def open_databases(request: Request, stack: ExitStack) -> list[Database]:
+    """Open each database once, however often it is given, and check that all of it may be read."""
+    by_title: dict[str, Database] = {}
+    for dsn in request.databases:
+        with show_count("connecting"):
+            database = stack.enter_context(closing(open_database(dsn)))
+            next(database.read(database.list_columns()), None)  # a reading begins with the check of the rights
+        by_title.setdefault(database.title, database)
+    databases = list(by_title.values())
+    if request.import_file:
+        check_import_file(request, list(_list_database_files(databases)))
+    return databases
+
+
+def _list_database_files(databases: Sequence[Database]) -> Iterator[str]:
+    """Yield the real paths of the files in which SQLite keeps these databases."""
+    for each in databases:
+        if each.kind == "sqlite":
+            yield from (os.path.realpath(find_file(each.title)) + ending for ending in SQLITE_ENDINGS)
+
+
+class DatabaseScan:
+    """Compares one place with open databases. Call the methods in the order in which they are defined."""
+
+    def __init__(self, request: Request, place: FolderPlace | BucketPlace, databases: Sequence[Database]) -> None:
+        self._request = request
+        self._place = place
+        self._databases = databases
+        self.name_start = place.prefix if isinstance(place, BucketPlace) else ""
+        """What a name has before its path in the place, because the name of an object is its whole key."""
+        self.unreadable = ""
+        """Describes a symbolic link that could not be followed, if there is one."""
+
+    def list_files(self) -> Files:
+        def count_files() -> Iterator[File]:
+            for some in batched(self._place.list_files(), FILES_PER_ADVANCE):
+                advance(len(some))
+                yield from some
+
+        with show_count("listing the files") as advance:
+            return Files(count_files())
+
+    def read_databases(self, files: Files, young_after_s: float) -> Findings:
+        def show_text(step: str, text: Text) -> None:
+            show(f"looking for {step} in {text.column.table_label}", len(text.values))
+
+        with show_reading("reading the database") as show:
+            look = take_first_look(files, self._databases, show_text)
+            show("sorting the files", 0)
+            originals = find_derived(look).originals
+            findings = Findings(look, self.name_start, young_after_s)
+            return findings.classify(lambda file: originals[file] != NO_FILE, self._find_spared_paths())
+
+    def _find_spared_paths(self) -> dict[str, Source]:
+        """Return the paths that are in use although no row may tell, each with the reason."""
+        place = self._place
+        spared = dict.fromkeys(place.list_linked(), LINK)
+        if isinstance(place, FolderPlace):
+            self.unreadable = place.unreadable
+            own = (Path(each) for each in _list_database_files(self._databases))
+            spared |= {str(each.relative_to(place.real)): OWN_FILE for each in own if each.is_relative_to(place.real)}
+        return spared
+
+    def write_declaration(self, findings: Findings) -> None:
+        """Write the file of --declare. Exit if there is nothing to declare, or if the file cannot be created."""
+        request, look = self._request, findings.look
+        file = request.declare
+        if not look.columns:
+            fail(f"{file} was not written, because no column names any file; check the warning", Exit.PRECONDITION)
+        with show_count("working out suggestions"):
+            suggestions = suggest(look, self._databases, findings.young_after_s)
+        place = self._place.url if isinstance(self._place, BucketPlace) else request.folder
+        text = render_handlers(look, self._databases, suggestions, place, request.endpoint_url)
+        try:
+            create_file(Path(file), text)
+        except OSError as error:
+            fail(f"{file} was not written: {error.strerror}; specify another path for --declare")
+        print_note(f"Wrote {counted(len(look.columns), 'column')} to {file}. Read its comments before you use it.")
