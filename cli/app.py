@@ -8,6 +8,7 @@ import functools
 import gc
 import os
 import re
+import reprlib
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -22,7 +23,7 @@ from typer.models import CommandInfo
 
 from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
-from garbagetruck.base.printing import printable, without_passwords
+from garbagetruck.base.printing import HIDDEN, printable, without_passwords
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
@@ -191,7 +192,7 @@ def first_sentence(help_text: str) -> str:
 
 
 @contextmanager
-def _sanitize_usage_errors() -> Iterator[None]:
+def _sanitize_usage_errors(words: Iterable[str]) -> Iterator[None]:
     """Escape control characters, and hide tickets and passwords in usage errors, before typer prints them.
 
     Usage errors quote the user's arguments. typer also raises a group's help text as an error, which is left unchanged.
@@ -200,8 +201,17 @@ def _sanitize_usage_errors() -> Iterator[None]:
         yield
     except Exception as error:
         if hasattr(error, "show") and hasattr(error, "message") and type(error).__name__ != "NoArgsIsHelpError":
-            error.message = printable(without_passwords(with_tickets_hidden(error.message)))
+            error.message = printable(with_tickets_hidden(_hide_passwords(error.message, words)))
         raise
+
+
+def _hide_passwords(message: str, words: Iterable[str]) -> str:
+    """Hide the passwords of typed addresses, also of one that the message has abbreviated beyond recognition."""
+    for word in words:
+        value = word.partition("=")[2] if word.startswith("--") else word
+        if without_passwords(value) != value:
+            message = message.replace(reprlib.repr(value), HIDDEN)
+    return without_passwords(message)
 
 
 def _find_flag_with_several_values(command: Any, words: list[str]) -> str:
@@ -250,7 +260,7 @@ class Root(TyperGroup):
             for parameter in self._find_command(path[:depth]).get_params(ctx):
                 bypass_pydantic(parameter)
         ctx.meta["typed"] = path, rest
-        with _sanitize_usage_errors():
+        with _sanitize_usage_errors(args):
             return super().parse_args(ctx, [*path, *flags, *rest])
 
     @override
@@ -260,7 +270,7 @@ class Root(TyperGroup):
         if not IS_LINUX and LINUX_ONLY_COMMANDS.intersection(path[:1]) and not {"-h", "--help"}.intersection(rest):
             fail(NEEDS_LINUX)
         try:
-            with _sanitize_usage_errors():
+            with _sanitize_usage_errors(rest):
                 return super().invoke(ctx)
         except Exception as error:  # typer does not export the class of usage errors
             if hasattr(error, "show") and (hint := self._usage_error_hint(error, path, rest)):

@@ -9,9 +9,9 @@ from typing import IO, assert_never
 
 from garbagetruck.base.files import path_is_file
 from garbagetruck.base.reading import TextError, build_nul_error
-from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import Text, build_utf16_or_nul_list_error, split_chunks
+lazy from garbagetruck.cli.listings import documents, s3, tables  # `scan` needs `Format` without the client
 
 
 class Format(StrEnum):

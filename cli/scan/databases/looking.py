@@ -5,7 +5,7 @@ only after the listing, so that a file which is uploaded meanwhile cannot be lis
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from itertools import batched
 from pathlib import Path
@@ -36,21 +36,21 @@ OWN_FILE = Source("(the database's own file)")
 SQLITE_ENDINGS = ("", "-wal", "-shm", "-journal")
 
 
-def open_databases(request: Request, stack: ExitStack) -> list[Database]:
-    """Open each database once, however often it is given, and check that all of it may be read."""
-    by_title: dict[str, Database] = {}
+def open_databases(request: Request, stack: ExitStack) -> dict[str, Database]:
+    """Return each database once, by the address that was typed for it, after checking that all of it may be read."""
+    databases: dict[str, Database] = {}
     for dsn in request.databases:
         with show_count("connecting"):
             database = stack.enter_context(closing(open_database(dsn)))
             next(database.read(database.list_columns()), None)  # a reading begins with the check of the rights
-        by_title.setdefault(database.title, database)
-    databases = list(by_title.values())
+        if all(each.title != database.title for each in databases.values()):
+            databases[dsn] = database
     if request.import_file:
-        check_import_file(request, list(_list_database_files(databases)))
+        check_import_file(request, list(_list_database_files(databases.values())))
     return databases
 
 
-def _list_database_files(databases: Sequence[Database]) -> Iterator[str]:
+def _list_database_files(databases: Iterable[Database]) -> Iterator[str]:
     """Yield the real paths of the files in which SQLite keeps these databases."""
     for each in databases:
         if each.kind == "sqlite":
@@ -60,10 +60,11 @@ def _list_database_files(databases: Sequence[Database]) -> Iterator[str]:
 class DatabaseScan:
     """Compares one place with open databases. Call the methods in the order in which they are defined."""
 
-    def __init__(self, request: Request, place: FolderPlace | BucketPlace, databases: Sequence[Database]) -> None:
+    def __init__(self, request: Request, place: FolderPlace | BucketPlace, databases: Mapping[str, Database]) -> None:
         self._request = request
         self._place = place
-        self._databases = databases
+        self._addresses = list(databases)
+        self._databases = list(databases.values())
         self.name_start = place.prefix if isinstance(place, BucketPlace) else ""
         """What a name has before its path in the place, because the name of an object is its whole key."""
         self.unreadable = ""
@@ -107,8 +108,10 @@ class DatabaseScan:
             fail(f"{file} was not written, because no column names any file; check the warning", Exit.PRECONDITION)
         with show_count("working out suggestions"):
             suggestions = suggest(look, self._databases, findings.young_after_s)
-        place = self._place.url if isinstance(self._place, BucketPlace) else request.folder
-        text = render_handlers(look, self._databases, suggestions, place, request.endpoint_url)
+        place, endpoint_url = request.folder, ""
+        if isinstance(self._place, BucketPlace):
+            place, endpoint_url = self._place.url, self._place.lister.endpoint
+        text = render_handlers(look, self._databases, suggestions, place, endpoint_url, self._addresses)
         try:
             create_file(Path(file), text)
         except OSError as error:

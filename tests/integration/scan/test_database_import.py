@@ -32,7 +32,9 @@ def find_doubts(site, flags=""):
 
 
 def test_import_deletes_only_what_nothing_needs(site):
-    site.plant("photos/draft.jpg", "photos/harbour.jpg.100x100.jpg", "photos/linked.jpg", "photos/a.jpg", "photos/b.jpg")
+    site.plant(
+        "photos/draft.jpg", "photos/harbour.jpg.100x100.jpg", "photos/linked.jpg", "photos/a.jpg", "photos/b.jpg"
+    )
     site.plant("photos/new.jpg", days=1)
     (site.root / "current").symlink_to("photos/linked.jpg")
     insert("drafts.body", '{"text": "<img src=\\"\\/media\\/photos\\/draft.jpg\\">"}')
@@ -69,7 +71,7 @@ def test_database_is_read_after_the_cluster_was_asked(site, monkeypatch):
 
     async def finish_upload_first(*arguments, **options):
         insert("photos.key", "photos/upload.jpg")
-        site.truck.resources.forget(lease.resource, reason="its row holds it")
+        site.truck.resources.forget(lease.resource, reason="its row holds it", force=True)
         await read_store(*arguments, **options)
 
     monkeypatch.setattr(Comparison, "read_store", finish_upload_first)

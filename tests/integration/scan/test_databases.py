@@ -181,8 +181,9 @@ def test_wrong_database_is_suspected_and_not_declared():
 
 def test_declare_writes_the_columns():
     scan(f"{LOOK} --declare handlers.toml")
-    (handler,) = tomllib.loads(Path("handlers.toml").read_text())["handlers"].values()
-    assert [each["columns"] for each in handler["references"].values()] == [["photos.key"]]
+    handlers = tomllib.loads(Path("handlers.toml").read_text())["handlers"].values()
+    places = [place for each in handlers for place in each.get("references", {}).values()]
+    assert [each["columns"] for each in places] == [["photos.key"]]
 
 
 def test_declare_overwrites_nothing(monkeypatch):
@@ -229,6 +230,7 @@ def test_bad_input_gets_its_exit_code_and_a_remedy(flags, exits, remedy):
         "--folder DSN --database sqlite:app.db",
         "--folder media --databse=DSN",
         f"{LOOK} --older-than DSN",
+        f"{LOOK} --timeout=DSN",
         f"{LOOK} -o DSN",
         f"{LOOK} --allow DSN",
         f"{LOOK} --declare DSN",
