@@ -138,6 +138,8 @@ def _suggest_unnamed(unnamed: Unnamed) -> Iterator[str]:
         "You vouch that every file there is needed only while a declared database names or mentions it, and that no"
         " code, template, sent link or other database relies on one."
     )
+    for count, example in unnamed.strangers:
+        yield from explain(f"Check the {count:,} files with names like {example}: all of them would go.")
     if unnamed.needs_query.files:
         yield from explain(f"Take it only with `query`, or you lose {_describe(unnamed.needs_query)} in use.")
     yield f"# unnamed = {quote_all(unnamed.folders)}"

@@ -5,10 +5,11 @@ made from another one, and `scan` then spares it. It is *likely* derived if the 
 originals have a file of the same *pattern*. A suggestion must keep every file that is likely derived.
 """
 
+import math
 import re
 from array import array
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from garbagetruck.survey.rules.paths import has_extension, strip_extension
 from garbagetruck.survey.rules.tables import is_log
 from garbagetruck.survey.suggestions.originals import Match, Originals
 from garbagetruck.survey.suggestions.records import NO_FILE
-from garbagetruck.survey.suggestions.shapes import find_shape, is_id
+from garbagetruck.survey.suggestions.shapes import find_shape, is_id, list_ids_in
 
 FILES_MIN = 3
 SHARE_MIN = 0.1
@@ -44,7 +45,7 @@ class _Kind(NamedTuple):
     extension: bytes
 
 
-class _Pattern(NamedTuple):
+class _Form(NamedTuple):
     """How the paths of some files are made from those of their originals."""
 
     source: bytes
@@ -52,6 +53,12 @@ class _Pattern(NamedTuple):
     shape: bytes
     prefix: bytes
     suffix: bytes
+
+
+class _Pattern(NamedTuple):
+    """A form, and how much it says of a file."""
+
+    form: _Form
     share_min: float
     """The share of the originals that must have such a file. It is 0 if a single one is no chance."""
     is_plausible: bool
@@ -65,7 +72,7 @@ class Derived:
     states: bytes
     """`NAMED`, `MENTIONED`, `LOGGED` or `UNKNOWN`."""
     originals: Sequence[int]
-    """For a file in one of the last two states, the file from which it may be derived. Otherwise `NO_FILE`."""
+    """The file from which it may be derived, or `NO_FILE`. A mentioned file has only a likely original that is named."""
     is_likely: Sequence[int]
 
     def list_needed(self) -> Iterator[int]:
@@ -80,25 +87,22 @@ def find_derived(look: FirstLook) -> Derived:
     states = bytes(_find_state(look, file) for file in range(len(files)))
     originals = array("i", [NO_FILE]) * len(files)
     is_likely = bytearray(len(files))
-    if max(states, default=NAMED) < LOGGED:
+    if max(states, default=NAMED) == NAMED:
         return Derived(states, originals, is_likely)
     finder = _Finder(look, states)
     numbers = array("H", [0]) * len(files)
     patterns: dict[_Pattern, int] = {}
     for file, state in enumerate(states):
-        if state >= LOGGED and (found := finder.find(file)):
+        if state != NAMED and (found := finder.find(file)) and (state != MENTIONED or states[found[0]] == NAMED):
             originals[file], pattern = found
             if len(patterns) >= PATTERNS_MAX and pattern not in patterns:
-                pattern = _Pattern(b"", b"", b"", b"", pattern.share_min and len(files), pattern.is_plausible)
+                pattern = _Pattern(_Form(b"", b"", b"", b""), pattern.share_min and math.inf, pattern.is_plausible)
             numbers[file] = patterns.setdefault(pattern, len(patterns) + 1)
-    counts = Counter(numbers)
-    verdicts = {
-        number: (finder.is_likely(each, counts[number]), each.is_plausible) for each, number in patterns.items()
-    }
+    verdicts = finder.judge_patterns(patterns, Counter(numbers))
     for file, number in enumerate(numbers):
         if number:
             is_likely[file], is_plausible = verdicts[number]
-            if not (is_likely[file] or is_plausible):
+            if not is_likely[file] and (not is_plausible or states[file] == MENTIONED):
                 originals[file] = NO_FILE
     return Derived(states, originals, is_likely)
 
@@ -133,18 +137,25 @@ class _Finder:
     def find(self, file: int) -> tuple[int, _Pattern] | None:
         """Return the original whose resemblance says most, with the pattern."""
         path = self._files.get_raw_path(file)
-        best = None
+        best: tuple[int, _Pattern] | None = None
         for match in self._originals.find(path, file):
             pattern = self._judge(path, match)
             if pattern and not pattern.share_min:
                 return match.original, pattern
-            if pattern and not best:
+            if pattern and (not best or pattern.is_plausible > best[1].is_plausible):
                 best = match.original, pattern
         return best
 
-    def is_likely(self, pattern: _Pattern, count: int) -> bool:
-        originals = max(1, self._named_by_shape[pattern.source])
-        return not pattern.share_min or count >= max(FILES_MIN, originals * pattern.share_min)
+    def judge_patterns(self, patterns: Mapping[_Pattern, int], counts: Counter[int]) -> dict[int, tuple[bool, bool]]:
+        """Return, by a pattern's number, whether its files are likely derived, and whether they may be."""
+        by_form: Counter[_Form] = Counter()
+        for pattern, number in patterns.items():
+            by_form[pattern.form] += counts[number]
+        verdicts = {}
+        for (form, share_min, is_plausible), number in patterns.items():
+            count_min = max(FILES_MIN, max(1, self._named_by_shape[form.source]) * share_min) if share_min else 0
+            verdicts[number] = by_form[form] >= count_min, is_plausible
+        return verdicts
 
     def _judge(self, path: bytes, match: Match) -> _Pattern | None:
         its_folder, _, its_name = self._files.get_raw_path(match.original).rpartition(b"/")
@@ -154,25 +165,28 @@ class _Finder:
         is_whole_name = key == its_name and has_extension(key)
         is_by_name = key in (its_name, strip_extension(its_name))
         is_unique = is_by_name and is_id(strip_extension(its_name))
-        is_near = its_folder in (folder, folder.rpartition(b"/")[0])
-        label = strip_extension(suffix) if suffix.rfind(b".") else b""
-        has_size = any(map(_HAS_SIZE.search, (prefix, label, folder.removeprefix(its_folder))))
+        ids, its_ids = list_ids_in(folder), list_ids_in(its_folder)
+        if is_unique and ids and its_ids and ids != its_ids:
+            return None  # each upload has a folder, in which the same hash stands for the same size
         is_folder_by_stem = suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique)
         if is_folder_by_stem and (folder != its_folder or kind.shape in self._named_by_shape):
             return None  # the folder `images` has nothing to do with a file `images.jpg`
+        is_near = its_folder in (folder, folder.rpartition(b"/")[0])
+        label = strip_extension(suffix) if suffix.rfind(b".") else b""
+        has_size = any(map(_HAS_SIZE.search, (prefix, label, folder.removeprefix(its_folder))))
+        form = _Form(find_shape(its_folder), kind.shape, prefix, label or suffix)
         if not is_whole_name and _SECOND_UPLOAD.match(suffix) and not (is_unique and has_size):
-            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN, False
-        elif is_unique or (is_whole_name and suffix and folder == its_folder):
-            share_min, is_plausible = 0, True
-        elif not is_whole_name and _OTHER_EXTENSION.match(suffix) and not _HAS_SIZE.match(suffix, 1):
-            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN, False  # `a.png.webp` belongs to no `a.jpg`
-        elif has_size and (is_near or not is_by_name):
-            share_min, is_plausible = 0 if _is_only_size(prefix + label) else SHARE_MIN, True
-        elif prefix or label:
-            share_min, is_plausible = SHARE_MIN, has_size or (is_by_name and (is_near or is_whole_name))
-        else:
-            share_min, is_plausible = SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, True
-        return _Pattern(find_shape(its_folder), kind.shape, prefix, label or suffix, share_min, is_plausible)
+            return _Pattern(form, SHARE_OF_LOOKALIKES_MIN, is_plausible=False)
+        if is_unique or (is_whole_name and suffix and folder == its_folder):
+            return _Pattern(form, 0, is_plausible=True)
+        if not is_whole_name and _OTHER_EXTENSION.match(suffix) and not _HAS_SIZE.match(suffix, 1):
+            return _Pattern(form, SHARE_OF_LOOKALIKES_MIN, is_plausible=False)  # `a.png.webp` belongs to no `a.jpg`
+        if not (prefix or label or has_size):
+            return _Pattern(form, SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, is_plausible=True)
+        is_certain = has_size and (is_near or not is_by_name) and _is_only_size(prefix + label)
+        is_numbered = bool(prefix) and strip_extension(key).isdigit()  # `report-1.jpg` hardly comes from `1.jpg`
+        is_plausible = has_size or (is_by_name and not is_numbered and (is_near or is_whole_name))
+        return _Pattern(form, 0 if is_certain else SHARE_MIN, is_plausible)
 
 
 def _is_only_size(affix: bytes) -> bool:

@@ -60,7 +60,7 @@ class Source(NamedTuple):
     is_json: bool = False
     """True for the strings in the column's JSON. Only those with a dot count, since the others name no file."""
     start: str = ""
-    """How those strings must begin."""
+    """How the values must begin, where a column has other texts, too."""
 
 
 def write_statement(database: Database, source: Source, template: Template) -> str:
@@ -77,8 +77,8 @@ def write_statement(database: Database, source: Source, template: Template) -> s
         tables += ", " + dialect.strings.format(field)
         value = dialect.string
         conditions.append(f"{value} LIKE '%_._%'")
-        if source.start:
-            conditions.append(f"substr({value}, 1, {len(source.start)}) = {_quote(source.start)}")
+    if source.start:
+        conditions.append(f"substr({value}, 1, {len(source.start)}) = {_quote(source.start)}")
     pieces = [_quote(each) if isinstance(each, str) else _write_part(dialect, value, each) for each in template]
     key = max(at for at, each in enumerate(template) if isinstance(each, Part))
     conditions.append(f"{pieces[key]} <> ''")

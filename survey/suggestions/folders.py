@@ -18,6 +18,8 @@ ACCOUNTED_SHARE_MIN = 0.5
 """More than this share of the files must be named, mentioned, or derived from such a file."""
 NAMED_SHARE_MIN = 0.2
 """Mentions alone do not show that files belong to rows, so this share must be named."""
+FITTED_SHARE_MIN = 0.25
+"""Files that are only fitted count as named in a shape that has this share of all such files."""
 SHAPES_MAX = 50_000
 """A place with more shapes gets no suggestion."""
 FOLDERS_MAX = 20
@@ -27,7 +29,9 @@ class Standing(IntEnum):
     """What speaks for a file's belonging to a row."""
 
     NAMED = auto()
-    """A column or the query names or holds it."""
+    """A column or the query names it."""
+    FITTED = auto()
+    """A value fits it in a way that may be chance, as the name `1.jpg` does."""
     ACCOUNTED = auto()
     UNKNOWN = auto()
     ENDANGERED = auto()
@@ -38,22 +42,24 @@ class Standing(IntEnum):
 class _Tally:
     files: int = 0
     named: int = 0
+    fitted: int = 0
     unknown: int = 0
     is_refused: bool = False
 
-    @property
-    def is_accounted_for(self) -> bool:
+    def is_accounted_for(self, all_fitted: int) -> bool:
+        named = self.named + (self.fitted if self.fitted >= all_fitted * FITTED_SHARE_MIN else 0)
         is_mostly_known = self.files - self.unknown > self.files * ACCOUNTED_SHARE_MIN
-        return not self.is_refused and is_mostly_known and self.named >= self.files * NAMED_SHARE_MIN
+        return not self.is_refused and is_mostly_known and named >= self.files * NAMED_SHARE_MIN
 
 
 def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
     """Return the entries for `unnamed` with the most files that nothing names, or none if there is no such file."""
     tallies = _count_by_shape(files, standings)
+    all_fitted = sum(each.fitted for each in tallies.values())
     refused = {
         folder
         for shape, tally in tallies.items()
-        if not tally.is_accounted_for
+        if not tally.is_accounted_for(all_fitted)
         for folder in _list_folders_down_to(take_fixed_start(shape))
     }
     starts = {take_fixed_start(shape) for shape in tallies}
@@ -62,7 +68,7 @@ def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
         # The user should vouch for no more than is needed, so a folder counts only if a shape begins there.
         above = (each for each in _list_folders_down_to(take_fixed_start(shape)) if each in starts)
         if (folder := next((each for each in above if each not in refused), None)) is not None:
-            gains[folder] = gains.get(folder, 0) + tally.files - tally.named
+            gains[folder] = gains.get(folder, 0) + tally.files - tally.named - tally.fitted
     best = sorted(gains, key=lambda each: (-gains[each], each)) if any(gains.values()) else []
     entries = (each.decode(errors="surrogateescape") + "/" if each else WHOLE_PLACE for each in best)
     return [each for each in entries if each.isprintable()][:FOLDERS_MAX]
@@ -76,6 +82,7 @@ def _count_by_shape(files: Files, standings: Sequence[int]) -> dict[bytes, _Tall
         tally = tallies.setdefault(find_shape(folder), _Tally())
         tally.files += len(own)
         tally.named += own.count(Standing.NAMED)
+        tally.fitted += own.count(Standing.FITTED)
         tally.unknown += own.count(Standing.UNKNOWN)
         tally.is_refused |= Standing.ENDANGERED in own
     for folder in _find_foreign_folders(files, standings):

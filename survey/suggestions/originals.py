@@ -93,7 +93,7 @@ def _list_spans(path: bytes) -> Iterator[tuple[int, int]]:
     for cut in reversed(cuts[-SUFFIX_PARTS_MAX:]):
         yield start, cut
     for cut in cuts[:PREFIX_PARTS_MAX]:
-        if cut + 1 < stem_end:
+        if cut + 1 < stem_end and b" " not in path[start : cut + 1]:
             yield cut + 1, len(path)
             yield cut + 1, stem_end
     if _GLUED_LETTER.fullmatch(path, start, stem_end):

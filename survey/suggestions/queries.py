@@ -4,6 +4,7 @@ The query also reads drafts and histories, so that a thumbnail stays as long as 
 """
 
 import json
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -27,6 +28,8 @@ STATEMENTS_MAX = 40
 COVERED_SHARE_MIN = 0.9
 """A statement is suggested only if it really returns this share of the examples from which it was learned."""
 
+
+_FIXED_START = re.compile(r"(?:\w+://[^/]*)?/?[^/0-9]{3,}/")
 
 type _Statement = tuple[Source, Template]
 
@@ -57,7 +60,7 @@ def build_query(
         for column, files in _sample_by_column(look, derived, in_drafts, database.title).items()
         for lesson in _find_values(look.files, derived, database, column, files)
     ]
-    plan = _plan_statements(lessons)
+    plan = _plan_statements(lessons, look.columns)
     plan = dict.fromkeys(_list_further_statements(look, database, plan), ()) | plan
     statements = [
         sql
@@ -134,7 +137,7 @@ def _list_strings(value: str) -> Iterator[tuple[str, bool]]:
                 nodes += members.values()
 
 
-def _plan_statements(lessons: Sequence[_Lesson]) -> dict[_Statement, Sequence[int]]:
+def _plan_statements(lessons: Sequence[_Lesson], declared: Collection[Column]) -> dict[_Statement, Sequence[int]]:
     """Return each source with each of its templates, and the files that they must return."""
     templates = learn_templates([each.example for each in lessons])
     counts = Counter(templates)
@@ -145,7 +148,7 @@ def _plan_statements(lessons: Sequence[_Lesson]) -> dict[_Statement, Sequence[in
     plan: dict[_Statement, Sequence[int]] = {}
     for (source, template), group in sorted(groups.items(), key=lambda each: -len(each[1]))[:STATEMENTS_MAX]:
         values = [each.example.value for each in group]
-        start = _find_top_folder(values) if source.is_json else ""
+        start = _find_fixed_start(values) if source.is_json or source.column not in declared else ""
         is_bare = not any("/" in each for each in values)
         key = source._replace(start=start), shorten_for_bare_names(template) if is_bare else template
         plan[key] = [each.file for each in group]
@@ -178,10 +181,10 @@ def _only_appends(template: Template) -> bool:
     return template[0] == Part() and all(isinstance(each, str) for each in template[1:])
 
 
-def _find_top_folder(values: Sequence[str]) -> str:
-    """Return the first folder of the values, with its slash, if they all have the same and SQL can say it."""
-    folder, *others = {each[: each.find("/") + 1] for each in values}
-    return folder if not others and folder.isprintable() and "\\" not in folder else ""
+def _find_fixed_start(values: Sequence[str]) -> str:
+    """Return the first folder of the values, with a URL's host before it, if they share it and SQL can say it."""
+    start, *others = {found[0] if (found := _FIXED_START.match(each)) else "" for each in values}
+    return start if not others and start.isprintable() and "\\" not in start else ""
 
 
 def _is_covering(files: Files, database: Database, sql: str, wanted: Sequence[int]) -> bool:

@@ -50,6 +50,13 @@ class Ignore:
     frees: Amount
 
 
+class Strangers(NamedTuple):
+    """Files with like names, all of which would go."""
+
+    files: int
+    example: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unnamed:
     """The folders that seem to have only files of rows."""
@@ -62,6 +69,7 @@ class Unnamed:
     """The derived files in use that would go if the user took this suggestion without the queries."""
     samples: Sequence[str]
     """The paths of some files that would go."""
+    strangers: Sequence[Strangers]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +82,7 @@ class Suggestions:
     originals: Sequence[int]
     """For each file, the named or mentioned file from which it may be derived, or `NO_FILE`.
 
-    It is `NO_FILE` for a file that a column names, or that a table other than a log mentions.
+    It is `NO_FILE` for a file that a column names. A file that is mentioned can have an original, too.
     """
 
     def is_derived(self, file: int) -> bool:

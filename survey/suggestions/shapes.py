@@ -1,4 +1,4 @@
-"""Tells the fixed parts of a path from those that vary from row to row: dates, numbers, shards and ids."""
+"""Tells the fixed parts of a path from those that vary from row to row: dates, numbers, shards, ids and names."""
 
 import re
 from functools import lru_cache
@@ -10,6 +10,7 @@ _MARK = b"\0"
 _SHARD = re.compile(rb"[\w-]{1,2}")
 _NUMBER = re.compile(rb"[0-9][0-9_-]*")
 _RANDOM = re.compile(rb"(?=[a-z]*+[0-9])(?=[0-9]*+[a-z])[a-z0-9]{8}|[a-z0-9]{20}|[0-9]{15}", re.IGNORECASE)
+_FILE_NAME = re.compile(rb".+\.(?:jpe?g|png|gif|webp|avif|heic|tiff?|svg|pdf|mp4|mov|webm)", re.IGNORECASE | re.DOTALL)
 _TOKEN = re.compile(rb"[\w-]+")
 
 
@@ -30,6 +31,11 @@ def take_varying_segments(folder: bytes) -> bytes:
     return b"/".join(filter(_find_placeholder, folder.split(b"/")))
 
 
+@lru_cache(maxsize=4_096)
+def list_ids_in(folder: bytes) -> frozenset[bytes]:
+    return frozenset(filter(is_id, folder.split(b"/")))
+
+
 def take_fixed_start(shape: bytes) -> bytes:
     """Return the deepest folder that contains all folders of a shape. It is empty for the whole place."""
     return shape.partition(_MARK)[0].removesuffix(b"/")
@@ -41,4 +47,6 @@ def _find_placeholder(segment: bytes) -> bytes:
         return _MARK + b"shard"
     if _NUMBER.fullmatch(segment):
         return _MARK + b"number"
+    if _FILE_NAME.fullmatch(segment):
+        return _MARK + b"name"
     return _MARK + b"id" if is_id(segment) else b""

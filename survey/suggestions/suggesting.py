@@ -10,12 +10,14 @@ from garbagetruck.survey.first_look import FirstLook
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.evidence import may_go_unnamed
+from garbagetruck.survey.rules.paths import is_distinct
 from garbagetruck.survey.suggestions.derived import MENTIONED, UNKNOWN, Derived, find_derived
 from garbagetruck.survey.suggestions.folders import Standing, choose_folders
 from garbagetruck.survey.suggestions.logs import write_pattern
 from garbagetruck.survey.suggestions.queries import CheckedQuery, build_query
 from garbagetruck.survey.suggestions.records import Amount, Ignore, Query, Suggestions, Unnamed
 from garbagetruck.survey.suggestions.searches import Searches
+from garbagetruck.survey.suggestions.strangers import find_strangers
 
 SAMPLES = 3
 
@@ -110,16 +112,24 @@ class _Outlook:
             frees=Amount.add_up(files, list_freed()),
             frees_without_ignore=Amount.add_up(files, (each for each in list_freed() if not self.mentions[each])),
             needs_query=Amount.add_up(files, kept_by_query),
+            strangers=find_strangers(files, is_freed),
             samples=list(map(files.get_path, nsmallest(SAMPLES, list_freed(), key=files.modified_s.__getitem__))),
         )
 
     def _is_mentioned(self, file: int) -> bool:
         return self.mentions[file] is not None and self.mentions[file] not in self.logs
 
+    def _may_fit_by_chance(self, file: int) -> bool:
+        claim = self.look.claims[file]
+        if claim != claims.BY_NAME:
+            return claims.NONE < claim <= claims.HELD and not self.derived.is_likely[file]
+        path = self.look.files.get_raw_path(file)
+        return b"/" in path and not is_distinct(path)
+
     def _find_standing(self, file: int) -> Standing:
         state = self.derived.states[file]
         if self.is_held[file]:
-            return Standing.NAMED
+            return Standing.FITTED if self._may_fit_by_chance(file) else Standing.NAMED
         if state == MENTIONED and self.is_loose(file):
             return Standing.ENDANGERED
         return Standing.UNKNOWN if state == UNKNOWN and not self.derived.is_likely[file] else Standing.ACCOUNTED
