@@ -7,6 +7,7 @@ compared. An anchor that turns out to be common in the text gives way to its who
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
 
 from ahocorasick_rs import BytesAhoCorasick, Implementation
 
@@ -43,36 +44,42 @@ def find_mentions(
 
 
 def _search_once(owners: dict[bytes, array[int]], texts: Iterable[Text]) -> Iterator[tuple[int, Column]]:
-    search = _Search(owners)
+    search = Search(owners)
     mentioned: set[int] = set()
     for column, values in texts:
-        for needle in search.take_needles_in(squeeze(values) + SEPARATOR):
+        for needle, _ in search.find_in(squeeze(values) + SEPARATOR):
+            search.drop(needle)
             for file in owners[needle]:
                 if file not in mentioned:
                     mentioned.add(file)
                     yield file, column
 
 
-class _Search:
-    """The needles that have not been found yet."""
+class Search:
+    """The needles that are still wanted. None may be empty."""
 
     def __init__(self, needles: Iterable[bytes]) -> None:
         self._needles = list(needles)
+        self._dropped: set[bytes] = set()
         self._is_common = bytearray(len(self._needles))
         """For each needle, 1 if its anchor has occurred without it."""
         self._build_automaton()
 
-    def take_needles_in(self, text: bytes) -> Iterator[bytes]:
-        """Yield the needles that a squeezed text has. Each is yielded only once in the whole search."""
+    def drop(self, needle: bytes) -> None:
+        """Look for a needle no longer, even in the text that is being searched."""
+        self._dropped.add(needle)
+
+    def find_in(self, text: bytes) -> Iterator[tuple[bytes, int]]:
+        """Yield the needles that the text has, at least once for each position at which they begin."""
         for start in range(0, len(text), WINDOW_BYTES):
             if self._automaton is None:
                 return
             window = text[start : start + WINDOW_BYTES + self._anchor_bytes_max]
             for number, at, _ in self._automaton.find_matches_as_indexes(window, overlapping=True):
                 needle = self._needles[number]
-                if needle and text.startswith(needle, start + at - self._offsets[number]):
-                    self._needles[number] = b""
-                    yield needle
+                position = start + at - self._offsets[number]
+                if position >= 0 and text.startswith(needle, position) and needle not in self._dropped:
+                    yield needle, position
                 else:
                     self._is_common[number] = 1
                     self._misses += 1
@@ -81,8 +88,10 @@ class _Search:
 
     def _build_automaton(self) -> None:
         self._automaton: BytesAhoCorasick | None = None
-        self._is_common = bytearray(each for each, needle in zip(self._is_common, self._needles, strict=True) if needle)
-        self._needles = list(filter(None, self._needles))
+        is_wanted = [each not in self._dropped for each in self._needles]
+        self._is_common = bytearray(compress(self._is_common, is_wanted))
+        self._needles = list(compress(self._needles, is_wanted))
+        self._dropped.clear()
         self._misses = 0
         self._offsets = array("I")
         anchors: list[bytes] = []

@@ -34,6 +34,19 @@ _BACKSLASH = re.compile(
     ))""",
     re.VERBOSE,
 )
+_LOOSE_ENTITY = re.compile(rb"(&#?\w{1,32};?)")
+_ONE_BACKSLASH = re.compile(
+    rb"""(\\(?:
+        U000[0-9a-fA-F]{5}
+      | u[dD][89abAB][0-9a-fA-F]{2} \\u[dD][c-fC-F][0-9a-fA-F]{2}
+      | u[0-9a-fA-F]{4}
+      | x[0-9a-fA-F]{2}
+      | [0-3][0-7]{2}
+      | [bfnrtv0]       # white space
+      | [^\w\x80-\xff]  # a sign that stands for itself
+    ))""",
+    re.VERBOSE,
+)
 _NOT_ASCII = re.compile(rb"([\x80-\xff][\x80-\xff]*)")
 _NUMBER = re.compile(rb"[0-9a-fA-F]+")
 _HASH = re.compile(rb"[0-9a-fA-F]{2}[0-9a-fA-F-]{22}")
@@ -53,7 +66,12 @@ def fold(text: bytes) -> bytes:
     """Return the text without escapes, in lower case and in one Unicode form."""
     if 1 not in text.translate(_IS_SPECIAL):
         return text.lower()
-    return _FOLDED_LETTERS.replace_in(unescape(text)).lower()
+    return fold_letters(unescape(text))
+
+
+def fold_letters(text: bytes) -> bytes:
+    """Return the text in lower case and in one Unicode form."""
+    return _FOLDED_LETTERS.replace_in(text).lower()
 
 
 def squeeze(text: bytes) -> bytes:
@@ -70,9 +88,23 @@ def strip_punctuation(text: bytes) -> bytes:
 
 def unescape(text: bytes) -> bytes:
     """Undo the escapes of URLs, HTML, JSON and programming languages, in any order and nesting."""
+    return _undo(_ESCAPES, text)
+
+
+def unescape_words(text: bytes) -> tuple[bytes, bytes]:
+    """Return the text without the escapes of URLs and HTML, and then without any, for a search for whole words.
+
+    Unlike `unescape`, this keeps the borders of words, and reads an entity that lacks its semicolon. Either may spoil a
+    name, so the caller must also search the text as it is.
+    """
+    first = _undo(_WEB_ESCAPES, text)
+    return first, _undo(_WORD_ESCAPES, first)
+
+
+def _undo(kinds: tuple[_Replacements, ...], text: bytes) -> bytes:
     for _ in range(LAYERS_MAX):
         before = text
-        for escapes in _ESCAPES:
+        for escapes in kinds:
             text = escapes.replace_in(text)
         if text == before:
             break
@@ -151,6 +183,13 @@ def _decode_backslash(escape: bytes) -> bytes:
     return _encode_character(numbers[0]) or escape
 
 
+def _decode_one_backslash(escape: bytes) -> bytes:
+    sign, *digits = escape[1:]
+    if digits:
+        return _decode_backslash(escape)
+    return b" " if chr(sign).isalnum() else escape[1:]
+
+
 def _encode_bytes(numbers: list[int]) -> bytes:
     return bytes(numbers).replace(b"\0", b" ")  # a NUL would end the value
 
@@ -178,5 +217,10 @@ _ESCAPES = (
     _Replacements(_ENTITY, _decode_entity, b"&"),
     _Replacements(_BACKSLASH, _decode_backslash, b"\\"),
 )
+_WEB_ESCAPES = (
+    _ESCAPES[0],
+    _Replacements(_LOOSE_ENTITY, lambda escape: html.unescape(escape.decode()).encode(), b"&"),
+)
+_WORD_ESCAPES = (_Replacements(_ONE_BACKSLASH, _decode_one_backslash, b"\\"), *_WEB_ESCAPES)
 _FOLDED_LETTERS = _Replacements(_NOT_ASCII, _fold_letters)
 _SQUEEZED_LETTERS = _Replacements(_NOT_ASCII, lambda run: strip_punctuation(_fold_letters(run)))
