@@ -65,8 +65,7 @@ def build_query(
     statements = [
         sql
         for (source, template), files in sorted(plan.items(), key=lambda each: repr(each[0]))
-        if (sql := write_statement(database, source, template)).isprintable()
-        if _is_covering(look.files, database, sql, files)
+        if _is_covering(look.files, database, sql := write_statement(database, source, template), files)
     ]
     if not statements:
         return None

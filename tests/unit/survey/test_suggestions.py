@@ -1,0 +1,225 @@
+import json
+from contextlib import ExitStack, closing
+from hashlib import sha256
+from pathlib import PurePosixPath
+
+import pytest
+
+from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.tables import is_history, is_log
+from tests.unit.survey.scanned import Scanned, open_sqlite_with
+
+WORDS = "amber birch cedar delta ember fjord grove heath inlet jetty knoll larch".split()
+USED = [f"photos/2026/0{1 + number % 2}/{word}.jpg" for number, word in enumerate(WORDS)]
+GONE = ["photos/2026/01/marsh.jpg", "photos/2026/02/north.jpg"]
+PATTERNS = [
+    "{path}.100x100_q85.jpg",
+    "{path}.webp",
+    "{folder}/{stem}-150x150.jpg",
+    "{folder}/{stem}.xmp",
+    "{folder}/thumb_{name}",
+    "{folder}/o'clock_{name}",
+    "{folder}/thumbs-150/{name}",
+    "cache/small/{month}/{name}",
+    "thumbs/{month}/{stem}.webp",
+    "variants/{path}/840x560.webp",
+]
+
+
+def derive(pattern, paths):
+    return [
+        pattern.format(path=each, folder=each.parent, name=each.name, stem=each.stem, month="/".join(each.parts[1:3]))
+        for each in map(PurePosixPath, paths)
+    ]
+
+
+@pytest.fixture
+def scan(tmp_path):
+    with ExitStack() as stack:
+
+        def take(paths, values, **options):
+            database = stack.enter_context(closing(open_sqlite_with(tmp_path / "app.db", values)))
+            return Scanned(paths, database, **options)
+
+        yield take
+
+
+# -- derived files -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_single_derived_file_is_spared(scan, pattern):
+    [thumbnail] = derive(pattern, USED[:1])
+    scanned = scan([*USED, *GONE, thumbnail, *derive(pattern, GONE)], {"photos.path": USED})
+    assert scanned.derived == {thumbnail}
+    assert scanned.query is None
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["01/amber_Ab3dE9x.jpg", "01/amber-1.jpg", "01/amber (2).jpg", "02/amber.jpg", "01/amber.png.80x80.png"],
+)
+def test_second_upload_of_a_name_is_not_derived(scan, name):
+    assert scan([*USED, f"photos/2026/{name}"], {"photos.path": USED}).derived == set()
+
+
+def test_folder_is_not_derived_from_a_file_of_its_name(scan):
+    used = [*USED, "photos.jpg"]
+    assert scan([*used, *GONE], {"photos.path": used}).derived == set()
+
+
+def test_variants_of_one_size_are_not_derived_from_each_other(scan):
+    keys = [sha256(each.encode()).hexdigest()[:28] for each in WORDS]
+    paths = {key: [f"{key[:2]}/{key[2:4]}/{key}", f"va/ri/variants/{key}/{sha256().hexdigest()}"] for key in keys}
+    scanned = scan([each for own in paths.values() for each in own], {"blobs.key": keys[1:]})
+    assert (scanned.derived, scanned.list_going()) == (set(), set(paths[keys[0]]))
+
+
+# -- query -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pattern", PATTERNS)
+@pytest.mark.parametrize("start", ["", "https://example.org/media/"])
+def test_query_keeps_derived_files_and_frees_the_others(scan, pattern, start):
+    garbage = {*GONE, *derive(pattern, GONE)}
+    values = [*(start + each for each in USED), "", None]
+    scanned = scan(sorted([*USED, *derive(pattern, USED), *garbage]), {"photos.path": values})
+    assert scanned.query.keeps == (12, 120)
+    assert scanned.list_going() == garbage
+    assert scanned.unnamed.frees == (4, 40)
+    assert len(scanned.list_going(query="") - garbage) == scanned.unnamed.needs_query.files
+
+
+def test_query_splits_an_id_into_shards(scan):
+    names = [f"{sha256(each.encode()).hexdigest()[:20]}.jpg" for each in WORDS]
+    paths = [[f"store/{each}", f"small/{each[:2]}/{each[2:4]}/{each[:20]}-s.webp"] for each in names]
+    scanned = scan([each for own in paths for each in own], {"photos.name": names[1:]})
+    assert (scanned.query.keeps.files, scanned.list_going()) == (11, set(paths[0]))
+
+
+def test_query_for_a_stem_names_no_other_upload(scan):
+    other = "photos/2026/01/amber-1.jpg"
+    scanned = scan([*USED, *derive("{folder}/{stem}-150x150.jpg", USED), other], {"photos.path": USED})
+    assert scanned.list_going() == {other}
+
+
+def test_value_that_ends_in_a_star_stands_for_no_other_file(scan):
+    scanned = scan([*USED, *derive("cache/small/{month}/{name}", USED + GONE)], {"photos.path": [*USED, "photos/2026/01/*"]})
+    assert scanned.query.keeps.files == 12
+
+
+@pytest.mark.parametrize(
+    "draft",
+    [{"historical_photos.path": GONE[:1]}, {"revisions.content": ["<xml/>", json.dumps([{"fields": {"a": GONE[0]}}])]}],
+)
+def test_thumbnail_stays_with_an_original_in_a_draft(scan, draft):
+    scanned = scan([*USED, *GONE, *derive("{path}.webp", USED + GONE)], {"photos.path": USED} | draft)
+    assert scanned.list_going() == {GONE[1], f"{GONE[1]}.webp"}
+
+
+def test_query_reads_a_history_that_has_no_dropped_file_yet(scan):
+    scanned = scan([*USED, *derive("{path}.webp", USED)], {"photos.path": USED, "photos_history.path": USED})
+    assert '"photos_history"' in scanned.query.sql
+
+
+def test_no_folder_is_suggested_in_which_a_thumbnail_in_use_would_go(scan):
+    values = {"photos.path": USED, "posts.body": [f"Look at <img src='/media/{GONE[0]}'>"]}
+    assert scan([*USED, *GONE, *derive("{path}.webp", USED + GONE)], values).unnamed is None
+
+
+def test_title_of_another_upload_keeps_no_thumbnail(scan):
+    scanned = scan([*USED, *GONE, *derive("{path}.webp", USED + GONE)], {"photos.path": USED, "photos.title": ["marsh.jpg"]})
+    assert scanned.list_going() == {GONE[1], *derive("{path}.webp", GONE)}
+
+
+# -- ignore ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "table",
+    ["django_admin_log", "ActivityLog", "wagtailcore_pagelogentry", "easy_thumbnails_source", "pg_search_documents"],
+)
+def test_logs_caches_and_indexes_are_recognized(table):
+    assert is_log(Column("", "", table, "text"))
+
+
+@pytest.mark.parametrize(
+    "table",
+    ["change_log", "changelog", "revision_log", "AuditLog", "draft_cache", "edit_log", "undo_log", "version_index"],
+)
+def test_log_of_changes_is_a_history(table):
+    column = Column("", "", table, "text")
+    assert (is_history(column), is_log(column)) == (True, False)
+
+
+@pytest.mark.parametrize("table", ["blog", "catalog", "logos", "login", "django_session", "jobs", "outbox", "geocaches"])
+def test_other_tables_are_no_logs(table):
+    assert not is_log(Column("", "", table, "text"))
+
+
+def test_ignore_has_every_log_that_spares_a_file(scan):
+    logs = {"access_log.line": [f"GET /{GONE[0]}"], "page_cache.html": [f"see {GONE[0]}"], "mail_log.line": ["sent"]}
+    scanned = scan(USED + GONE, {"photos.path": USED} | logs)
+    assert (scanned.ignore.patterns, scanned.ignore.frees) == (["access_log", "page_cache"], (1, 10))
+    assert scanned.list_going() == set(GONE)
+    assert (scanned.list_going(ignore=[]), scanned.unnamed.frees_without_ignore) == ({GONE[1]}, (1, 10))
+
+
+@pytest.mark.parametrize("label", ["change_log.text", "event_log.old_value", "drafts.body", "sessions.form"])
+def test_nothing_is_ignored_from_which_a_row_can_come_back(scan, label):
+    scanned = scan(USED + GONE, {"photos.path": USED, label: [f"had {GONE[0]}"]})
+    assert (scanned.ignore, scanned.list_going()) == (None, {GONE[1]})
+
+
+def test_glob_signs_in_a_name_cover_no_other_table(scan):
+    values = {"photos.path": USED, "*log.line": [f"had {GONE[0]}"], "change_log.line": [f"had {GONE[1]}"]}
+    assert scan(USED + GONE, values).list_going() == {GONE[0]}
+
+
+def test_declared_table_is_not_ignored(scan):
+    assert scan(USED + GONE, {"travel_log.photo": USED, "travel_log.text": [f"had {GONE[0]}"]}).ignore is None
+
+
+# -- unnamed -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "foreign",
+    [
+        ["photos/avatars/17.jpg"],
+        ["photos/cache2/ab/cd/0123456789abcdef.jpg"],
+        ["photos/17/avatar.png"],
+        [f"photos/2026/03/scan{each}.tif" for each in range(13)],
+    ],
+)
+def test_no_folder_is_suggested_that_contains_a_foreign_one(scan, foreign):
+    used = USED + derive("{folder}/{stem}wood.jpg", USED)
+    assert scan(used + GONE + foreign, {"photos.path": used}).list_going().isdisjoint(foreign)
+
+
+def test_folder_beside_a_foreign_one_is_suggested(scan):
+    assert scan([*USED, *GONE, "avatars/17.jpg", "robots.txt"], {"photos.path": USED}).folders == ["photos/"]
+
+
+def test_no_folder_is_suggested_of_which_rows_name_a_minority(scan):
+    assert scan(USED, {"photos.path": USED[:5]}).unnamed is None
+
+
+def test_no_folder_is_suggested_whose_files_only_an_undeclared_column_holds(scan):
+    used = [f"videos/{each}/film.mp4" for each in range(100, 120)]
+    scanned = scan([*used, "videos/200/part.ts", "videos/201/gone.mp4"], {"films.path": used, "jobs.folder": ["videos/200"]})
+    assert scanned.unnamed is None
+
+
+def test_folder_named_like_the_whole_place_is_only_that_folder(scan):
+    used = derive("*/{name}", USED)
+    assert scan([*used, "*/gone.jpg", "other/a.jpg"], {"photos.path": used}).list_going() == {"*/gone.jpg"}
+
+
+def test_young_files_are_not_counted(scan):
+    assert scan(USED + GONE, {"photos.path": USED}, young_after_s=-1).unnamed.frees == (0, 0)
+
+
+def test_family_of_which_every_file_would_go_is_pointed_out(scan):
+    invoices = [f"photos/2026/01/invoice-{each}.pdf" for each in range(100, 110)]
+    assert scan(USED + invoices, {"photos.path": USED}).unnamed.strangers == [(10, invoices[0])]
