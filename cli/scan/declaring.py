@@ -9,11 +9,13 @@ Invariants:
 """
 
 import os
+import re
+import shlex
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.printing import format_bytes, without_passwords
+from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.cli.scan.declaring_stores import describe_store
 from garbagetruck.cli.scan.declaring_toml import can_quote, explain, quote, quote_all
 from garbagetruck.storage.postgres.address import Address
@@ -27,6 +29,7 @@ from garbagetruck.survey.suggestions.records import Amount, Ignore, Query, Sugge
 NO_PATHS = "SELECT NULL"
 """The query of a database that has no column for the place. It names no file, but the database is searched."""
 
+_VARIABLE = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
 _HEADER = (
     "Written by `garbagetruck scan`, for `garbagetruck up --handlers`. A file goes once the columns below have named it"
     " and no longer do, unless any other column still mentions it. To accept a suggestion, remove the `# ` before it."
@@ -54,14 +57,19 @@ def render_handlers(
     last_naming = [each for each in databases if each.title in {column.database for column in columns}][-1]
     for number, (database, address) in enumerate(zip_longest(databases, addresses), 1):
         name = "app" if number == 1 else f"app{number}"
-        lines += ["", f"[handlers.{name}]", 'kind = "sql"', *_describe_address(database, address or "")]
+        lines += [
+            "",
+            f"[handlers.{name}]",
+            'kind = "sql"',
+            *_describe_address(database, address or "", f"{name.upper()}_DSN"),
+        ]
         lines += ["", f"[handlers.{name}.references.{store.place_name}]", f"place = {quote(store.place)}"]
         if own := [each.label for each in columns if each.database == database.title]:
             lines.append(f"columns = {quote_all(own)}")
         else:
             lines += explain("No column here names these files. A query without paths lets its mentions spare them.")
             lines.append(f"query = {quote(NO_PATHS)}")
-        if own and (query := suggestions.queries.get(database.title)):
+        if own and (query := suggestions.queries.get(database.title)) and can_quote(query.sql):
             lines += _suggest_query(query)
         if ignore := suggestions.ignores.get(database.title):
             lines += _suggest_ignore(ignore)
@@ -84,26 +92,34 @@ def _explain_missing_columns(look: FirstLook) -> SurveyError:
     return SurveyError(Failure.NOT_FOUND, f"there is nothing to declare, because {problem}", remedy)
 
 
-def _describe_address(database: Database, address: str) -> Iterator[str]:
+def _describe_address(database: Database, address: str, new_variable: str) -> Iterator[str]:
+    """Yield the option `dsn`. A node takes a server's address only from a variable or a file, as it does a secret."""
     title = database.title
-    variables = sorted(name for name, value in os.environ.items() if value == address and name.isidentifier())
     if database.kind == "sqlite":
         yield f"dsn = {quote(title)}"
-    elif variables and without_passwords(address) != address:
-        yield from explain(f"The nodes need this variable, which had the address {title} with its password.")
-        yield f"dsn = {{ env = {quote('DATABASE_URL' if 'DATABASE_URL' in variables else variables[0])} }}"
+        return
+    if variable := _find_variable(address):
+        yield from explain(f"The nodes need this variable, which had the address of {title} during the scan.")
     else:
-        yield from explain(
-            'If the database asks for a password, put it in a file, and add password_file = "/path/to/that/file". Or'
-            ' keep the whole address in a variable, and write dsn = { env = "DATABASE_URL" }.'
-        )
-        yield f"dsn = {quote(title)}"
+        variable = new_variable
+        yield from explain("Give the nodes the address in this variable:")
+        yield f"##   export {variable}={printable(shlex.quote(title))}"
+    yield from explain('If it needs a password, put that into the address, or add password_file = "/path/to/a/file".')
+    yield f"dsn = {{ env = {quote(variable)} }}"
     if database.kind == "postgresql":
         parsed = Address(title)
         if not (parsed.user and parsed.database and all(each.name for each in parsed.hosts)):
             yield from explain("Complete the address: the nodes need its user, its host and its database.")
         if lacks_tls_mode(parsed, parsed.hosts, {}):
             yield from explain(f"The nodes need an sslmode for another machine: {CHOOSE_TLS_MODE}.")
+
+
+def _find_variable(address: str) -> str:
+    """Return the name of a variable that has exactly this address, if the nodes understand its scheme."""
+    if not address.startswith(("postgresql:", "postgres:", "mysql:")):
+        return ""
+    names = sorted(name for name, value in os.environ.items() if value == address and _VARIABLE.fullmatch(name))
+    return "DATABASE_URL" if "DATABASE_URL" in names else next(iter(names), "")
 
 
 def _suggest_query(query: Query) -> Iterator[str]:

@@ -182,7 +182,9 @@ class _Finder:
         if not is_whole_name and _OTHER_EXTENSION.match(suffix) and not _HAS_SIZE.match(suffix, 1):
             return _Pattern(form, SHARE_OF_LOOKALIKES_MIN, is_plausible=False)  # `a.png.webp` belongs to no `a.jpg`
         if not (prefix or label or has_size):
-            return _Pattern(form, SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, is_plausible=True)
+            return _Pattern(
+                form, SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, is_plausible=True
+            )
         is_certain = has_size and (is_near or not is_by_name) and _is_only_size(prefix + label)
         is_numbered = bool(prefix) and strip_extension(key).isdigit()  # `report-1.jpg` hardly comes from `1.jpg`
         is_plausible = has_size or (is_by_name and not is_numbered and (is_near or is_whole_name))

@@ -7,13 +7,13 @@ import pytest
 import tomlkit
 
 from garbagetruck.cli.scan.declaring import render_handlers
+from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.azure.options import read_azure_options
 from garbagetruck.cluster.handlers.s3.options import read_s3_options
 from garbagetruck.survey.errors import SurveyError
 from tests.unit.survey.places import Rows
 from tests.unit.survey.scanned import Scanned, open_sqlite_with
-from garbagetruck.cluster.cleanup.references.checks import check_places
 
 USED = [f"photos/{each}.jpg" for each in ("amber", "birch", "cedar", "delta")]
 POSTGRES = "postgresql://reader@127.0.0.1/shop"
@@ -56,7 +56,7 @@ def load_as_a_node(text, folder, environment=frozendict()):
         "cleanup": {"handlers_file": str(folder / "handlers.toml")},
     }
     (folder / "n1.toml").write_text(tomlkit.dumps(node))
-    handlers = load_settings(folder / "n1.toml", environment).settings.handlers
+    handlers = load_settings(folder / "n1.toml", {"APP_DSN": POSTGRES, **environment}).settings.handlers
     assert not check_places(handlers, look=False)
     return SimpleNamespace(**handlers)
 
@@ -67,10 +67,11 @@ def test_node_accepts_the_file_for_a_folder(tmp_path):
     text = render([*USED, "photos/gone.jpg"], [postgres()], tmp_path / "current")
     handlers = load_as_a_node(text, tmp_path)
     assert handlers.store.options == {"roots": {"media": f"{tmp_path}/media"}}
-    assert handlers.app.options == {
+    assert handlers.app.options_with_secrets() == {
         "dsn": POSTGRES,
         "references": {"media": {"place": f"{tmp_path}/media/", "columns": ["photos.path"]}},
     }
+    assert f"export APP_DSN={POSTGRES}\n" in text
     assert "password_file" in text
 
 
@@ -96,7 +97,9 @@ def test_container_gets_a_connection_string_only_of_its_own_account(tmp_path, mo
     variables = {"AZURE_STORAGE_CONNECTION_STRING": f"AccountName={account};AccountKey=aHVudGVyMg=="}
     monkeypatch.setenv(*next(iter(variables.items())))
     text = render(USED, [postgres()], "az://media/", endpoint_url="https://shop.blob.core.windows.net")
-    found, containers = read_azure_options("store", load_as_a_node(text, tmp_path, variables).store.options_with_secrets())
+    found, containers = read_azure_options(
+        "store", load_as_a_node(text, tmp_path, variables).store.options_with_secrets()
+    )
     assert (found.name, bool(found.key), containers) == ("shop", account == "shop", {"media": ["*"]})
     assert "soft delete" in text
     assert "aHVudGVyMg" not in text
@@ -107,7 +110,7 @@ def test_container_gets_a_connection_string_only_of_its_own_account(tmp_path, mo
 def test_password_stays_out_of_the_file(tmp_path, monkeypatch, address, is_in_variable):
     monkeypatch.setenv("SHOP_URL", address if is_in_variable else "")
     text = render(USED, [postgres()], tmp_path / "media", addresses=[address])
-    assert read(text)["app"]["dsn"] == ({"env": "SHOP_URL"} if is_in_variable else POSTGRES)
+    assert read(text)["app"]["dsn"] == {"env": "SHOP_URL" if is_in_variable else "APP_DSN"}
     assert "hunter2" not in text
     load_as_a_node(text, tmp_path, {"SHOP_URL": address})
 
@@ -138,7 +141,9 @@ def test_database_that_only_mentions_files_is_declared(tmp_path, sqlite):
     assert handlers["app2"]["references"]["media"]["columns"] == ["photos.path"]
 
 
-@pytest.mark.parametrize("name", ['a\nirreversible = true\n"', "a\r\x7f\x85\u2028\x1b[2J", "a'''\"\"\"\\", "# a\n# b = 1"])
+@pytest.mark.parametrize(
+    "name", ['a\nirreversible = true\n"', "a\r\x7f\x85\u2028\x1b[2J", "a'''\"\"\"\\", "# a\n# b = 1"]
+)
 def test_hostile_names_stay_text(tmp_path, sqlite, name):
     used = [each.replace("/", f"/{name}") for each in USED]
     paths = [each + suffix for each in (*used, f"photos/{name}gone\udcff.jpg") for suffix in ("", ".webp")]
@@ -147,7 +152,9 @@ def test_hostile_names_stay_text(tmp_path, sqlite, name):
     assert all(each.isprintable() for each in text.split("\n"))
     assert read(text)["app"]["references"]["my-media"].keys() == {"place", "columns"}
     accepted = read(text, with_suggestions=True)["app"]["references"]["my-media"]
-    column, log = database.list_columns()[:2] if database.list_columns()[0].name == name else database.list_columns()[::-1]
+    column, log = (
+        database.list_columns()[:2] if database.list_columns()[0].name == name else database.list_columns()[::-1]
+    )
     assert accepted["columns"] == [column.label]
     assert log.is_ignored(accepted["ignore"])
     assert len(list(database.run_query(accepted["query"]))) == len(used)

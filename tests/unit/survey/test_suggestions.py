@@ -9,7 +9,7 @@ from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.tables import is_history, is_log
 from tests.unit.survey.scanned import Scanned, open_sqlite_with
 
-WORDS = "amber birch cedar delta ember fjord grove heath inlet jetty knoll larch".split()
+WORDS = ["amber", "birch", "cedar", "delta", "ember", "fjord", "grove", "heath", "inlet", "jetty", "knoll", "larch"]
 USED = [f"photos/2026/0{1 + number % 2}/{word}.jpg" for number, word in enumerate(WORDS)]
 GONE = ["photos/2026/01/marsh.jpg", "photos/2026/02/north.jpg"]
 PATTERNS = [
@@ -20,7 +20,7 @@ PATTERNS = [
     "{folder}/thumb_{name}",
     "{folder}/o'clock_{name}",
     "{folder}/thumbs-150/{name}",
-    "cache/small/{month}/{name}",
+    "cache/small/{month}/{stem}.png",
     "thumbs/{month}/{stem}.webp",
     "variants/{path}/840x560.webp",
 ]
@@ -78,7 +78,7 @@ def test_variants_of_one_size_are_not_derived_from_each_other(scan):
 # -- query -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("pattern", PATTERNS)
+@pytest.mark.parametrize("pattern", [*PATTERNS, "cache/small/{month}/{name}"])
 @pytest.mark.parametrize("start", ["", "https://example.org/media/"])
 def test_query_keeps_derived_files_and_frees_the_others(scan, pattern, start):
     garbage = {*GONE, *derive(pattern, GONE)}
@@ -104,7 +104,9 @@ def test_query_for_a_stem_names_no_other_upload(scan):
 
 
 def test_value_that_ends_in_a_star_stands_for_no_other_file(scan):
-    scanned = scan([*USED, *derive("cache/small/{month}/{name}", USED + GONE)], {"photos.path": [*USED, "photos/2026/01/*"]})
+    scanned = scan(
+        [*USED, *derive("cache/small/{month}/{name}", USED + GONE)], {"photos.path": [*USED, "photos/2026/01/*"]}
+    )
     assert scanned.query.keeps.files == 12
 
 
@@ -128,7 +130,9 @@ def test_no_folder_is_suggested_in_which_a_thumbnail_in_use_would_go(scan):
 
 
 def test_title_of_another_upload_keeps_no_thumbnail(scan):
-    scanned = scan([*USED, *GONE, *derive("{path}.webp", USED + GONE)], {"photos.path": USED, "photos.title": ["marsh.jpg"]})
+    scanned = scan(
+        [*USED, *GONE, *derive("{path}.webp", USED + GONE)], {"photos.path": USED, "photos.title": ["marsh.jpg"]}
+    )
     assert scanned.list_going() == {GONE[1], *derive("{path}.webp", GONE)}
 
 
@@ -152,7 +156,9 @@ def test_log_of_changes_is_a_history(table):
     assert (is_history(column), is_log(column)) == (True, False)
 
 
-@pytest.mark.parametrize("table", ["blog", "catalog", "logos", "login", "django_session", "jobs", "outbox", "geocaches"])
+@pytest.mark.parametrize(
+    "table", ["blog", "catalog", "logos", "login", "django_session", "jobs", "outbox", "geocaches"]
+)
 def test_other_tables_are_no_logs(table):
     assert not is_log(Column("", "", table, "text"))
 
@@ -207,7 +213,9 @@ def test_no_folder_is_suggested_of_which_rows_name_a_minority(scan):
 
 def test_no_folder_is_suggested_whose_files_only_an_undeclared_column_holds(scan):
     used = [f"videos/{each}/film.mp4" for each in range(100, 120)]
-    scanned = scan([*used, "videos/200/part.ts", "videos/201/gone.mp4"], {"films.path": used, "jobs.folder": ["videos/200"]})
+    scanned = scan(
+        [*used, "videos/200/part.ts", "videos/201/gone.mp4"], {"films.path": used, "jobs.folder": ["videos/200"]}
+    )
     assert scanned.unnamed is None
 
 
