@@ -55,7 +55,10 @@ def take_survey(files: Files, database: Database, declared: Declared) -> Sightin
 def find_suspects(
     sighting: Sighting, declared: Declared, recall: Callable[[str], Evidence | None]
 ) -> Iterator[Suspect]:
-    """Yield the files that may go. `recall` returns what earlier surveys have seen of a path."""
+    """Yield the files that may go, as far as the database can tell. A symbolic link may still lead to one of them.
+
+    `recall` returns what earlier surveys have seen of a path.
+    """
     files = sighting.files
     for file in sighting.list_files_without_name():
         listed = files[file]

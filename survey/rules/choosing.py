@@ -20,6 +20,8 @@ FILES_MIN = 3
 """A column is chosen if it names this share of a folder's files, and at least so many."""
 VALUES_SHARE_MIN = 0.5
 """A column with few files is chosen if this share of its values are paths of files."""
+BARE_NAMES_SHARE_MIN = 0.1
+"""A column of base names is never chosen if a smaller share of its values name a file."""
 
 _VARIES = re.compile(r"\d|\A.{0,2}\Z")
 
@@ -35,40 +37,44 @@ def _find_group_of_folder(folder: str) -> str:
 
 
 def choose_columns(files: Files, found: Mapping[Column, Names]) -> list[Column]:
-    """Return the columns to declare, in the order of their labels."""
+    """Return the columns to declare, in order."""
     naming = {column: names.claims for column, names in found.items() if names.example}
+    if not naming:
+        return []
+    # Few combinations of a group and claims occur, so the files are counted by those first.
+    groups = (find_group(path.decode(errors="surrogateescape")) for path in files.convert_paths(bytes))
+    are_nested = (b"/" in path for path in files.convert_paths(bytes))
+    combinations = Counter(zip(groups, are_nested, zip(*naming.values(), strict=True), strict=True))
     sizes: Counter[str] = Counter()
     best: Counter[tuple[str, Column]] = Counter()
-    by_path: Counter[tuple[str, Column]] = Counter()
-    for file, its_claims in enumerate(zip(*naming.values(), strict=True)):
-        path = files.get_path(file)
-        group = find_group(path)
-        sizes[group] += 1
-        if claims.is_naming(top := claims.rank(max(its_claims))):
-            is_by_path = top > claims.BY_NAME or (top == claims.BY_NAME and "/" not in path)
-            for column, claim in zip(naming, its_claims, strict=True):
-                if claims.rank(claim) == top:
-                    best[group, column] += 1
-                    by_path[group, column] += is_by_path
     paths: Counter[Column] = Counter()
-    for (_, column), count in by_path.items():
-        paths[column] += count
+    for (group, is_nested, its_claims), count in combinations.items():
+        sizes[group] += count
+        top = claims.rank(max(its_claims))
+        for column, claim in zip(naming, its_claims, strict=True):
+            if claims.is_naming(claim) and claims.rank(claim) == top:
+                best[group, column] += count
+                if claim > claims.BY_NAME or (claim == claims.BY_NAME and not is_nested):
+                    paths[column] += count
     qualified = [
         (group, column)
         for (group, column), count in best.items()
-        if count >= max(FILES_MIN, sizes[group] * FOLDER_SHARE_MIN) or _has_mostly_paths(found[column], paths[column])
+        if _has_mostly_paths(found[column], paths[column])
+        or (count >= max(FILES_MIN, sizes[group] * FOLDER_SHARE_MIN) and not _fits_by_chance(found[column]))
     ]
     accounted = {group for group, column in qualified if not _is_secondary(column)}
-    chosen = {column for group, column in qualified if group not in accounted or not _is_secondary(column)}
-    return sorted(chosen)
+    return sorted({column for group, column in qualified if group not in accounted or not _is_secondary(column)})
 
 
 def _has_mostly_paths(names: Names, paths: int) -> bool:
-    return (
-        paths > 0
-        and names.values - names.missing >= names.values * VALUES_SHARE_MIN
-        and paths >= min(FILES_MIN, names.values * VALUES_SHARE_MIN)
-    )
+    enough = names.values * VALUES_SHARE_MIN
+    return paths > 0 and paths >= min(FILES_MIN, enough) and names.values - names.missing >= enough
+
+
+def _fits_by_chance(names: Names) -> bool:
+    """Return True for a column of uploaders' names, of which a few, such as `logo.png`, are also those of files."""
+    has_only_bare_names = max(names.claims) == claims.BY_NAME
+    return has_only_bare_names and names.claims.count(claims.BY_NAME) < names.values * BARE_NAMES_SHARE_MIN
 
 
 def _is_secondary(column: Column) -> bool:

@@ -22,6 +22,11 @@ def claim_by_tail(segments: int) -> int:
     return _BY_TAIL + min(segments, DEPTH_MAX)
 
 
+def count_segments(claim: int) -> int:
+    """Return the length of the tail by which a value has named a file."""
+    return claim - _BY_TAIL
+
+
 def claim_by_id(position: int) -> int:
     """Return the claim of the id at this position of `list_ids`. The id that is nearest to the file ranks highest."""
     return _BY_TAIL - 1 - position
@@ -44,4 +49,4 @@ def take_claimed_part(path: bytes, claim: int) -> bytes:
     """Return the part of a path by which a value with this claim has named the file."""
     if is_by_id(claim):
         return take_id(path, _BY_TAIL - 1 - claim)
-    return b"/".join(path.split(b"/")[_BY_TAIL - claim :])
+    return b"/".join(path.split(b"/")[-count_segments(claim) :])

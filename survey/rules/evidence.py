@@ -4,6 +4,7 @@ Only evidence deletes: a survey must have seen this very file named. A file that
 has said that its folder has only files of rows.
 """
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -17,6 +18,9 @@ from garbagetruck.survey.rules.spelling import list_spellings
 
 WHOLE_PLACE = "*"
 """The entry of `unnamed` that covers every folder."""
+
+_ID = re.compile(rb"(?=.*[0-9])[0-9A-Za-z-]+")
+"""Matches a name that a row may have without its extension."""
 
 
 class Evidence(NamedTuple):
@@ -86,6 +90,11 @@ def list_needles(path: bytes, evidence: Evidence | None) -> set[bytes]:
     name = path.rpartition(b"/")[2]
     has_distinct_name = is_distinct(fold_path(name))
     if evidence is None:  # whatever has the path has the base name, too
-        return list_spellings(strip_extension(name) if has_distinct_name else name)
-    named = claims.take_claimed_part(path, evidence.claim) if evidence.column else path[: evidence.claim]
+        stem = strip_extension(name)
+        return list_spellings(stem if has_distinct_name and _ID.fullmatch(stem) else name)
+    if evidence.column is None:
+        named = path[: evidence.claim]
+    else:  # the claim counts the segments of the folded path, to which `%2F` or a backslash may have added some
+        folded = fold_path(path)[1:]
+        named = claims.take_claimed_part(path if folded.count(b"/") == path.count(b"/") else folded, evidence.claim)
     return list_spellings(named) | (list_spellings(name) if has_distinct_name else set())

@@ -1,9 +1,12 @@
 """The listing of a place, in arrays, because an object for each file would take several times the memory."""
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate, batched
 
 import msgspec
+
+BATCH_FILES = 2_000
 
 
 class File(msgspec.Struct, frozen=True, gc=False):
@@ -30,13 +33,14 @@ class Files:
         self.modified_s = array("d")
         self.changed_s = array("d")
         self._versions = array("q")
-        for file in files:
-            self._paths += file.path.encode(errors="surrogateescape")
-            self._starts.append(len(self._paths))
-            self.sizes.append(file.size)
-            self.modified_s.append(file.modified_s)
-            self.changed_s.append(file.changed_s)
-            self._versions.append(file.version)
+        for some in batched(files, BATCH_FILES):
+            paths = [each.path.encode("utf-8", "surrogateescape") for each in some]
+            self._starts.extend(accumulate([len(each) + 1 for each in paths], initial=self._starts.pop()))
+            self._paths += b"\0".join(paths) + b"\0"
+            self.sizes.extend([each.size for each in some])
+            self.modified_s.extend([each.modified_s for each in some])
+            self.changed_s.extend([each.changed_s for each in some])
+            self._versions.extend([each.version for each in some])
 
     def __len__(self) -> int:
         return len(self.sizes)
@@ -52,4 +56,17 @@ class Files:
         return self.get_raw_path(number).decode(errors="surrogateescape")
 
     def get_raw_path(self, number: int) -> bytes:
-        return bytes(self._paths[self._starts[number] : self._starts[number + 1]])
+        return bytes(self._paths[self._starts[number] : self._starts[number + 1] - 1])
+
+    def has_path(self, number: int, path: bytes) -> bool:
+        return self._paths[self._starts[number] : self._starts[number + 1] - 1] == path
+
+    def convert_paths(self, convert: Callable[[bytes], bytes]) -> Iterator[bytes]:
+        """Yield what `convert` makes of each path. It gets many at once, joined by NULs, which is much quicker."""
+        for first in range(0, len(self), BATCH_FILES):
+            numbers = range(first, min(first + BATCH_FILES, len(self)))
+            end = self._starts[numbers.stop]
+            converted = convert(bytes(self._paths[self._starts[first] : end - 1])).split(b"\0")
+            if len(converted) != len(numbers):  # an object's key has a NUL
+                converted = [convert(self.get_raw_path(each)) for each in numbers]
+            yield from converted

@@ -21,6 +21,7 @@ from garbagetruck.survey.rules.paths import (
     DEPTH_MAX,
     ID_BYTES_MIN,
     fold_path,
+    fold_paths,
     has_extension,
     is_distinct,
     list_folders,
@@ -68,11 +69,10 @@ class Matcher:
     def match_folder(self, string: bytes) -> bytes:
         """Return the folded path of the folder with which a string ends, or nothing if there is none."""
         path = fold_path(string).removesuffix(b"/")
-        if not _SPACE.search(path.rpartition(b"/")[0]):
-            for segments in range(min(path.count(b"/"), DEPTH_MAX), 0, -1):
-                folder = take_tail(path, segments)
-                if any(self._spell(file).startswith(folder + b"/") for file in self._folders.find(folder)[:1]):
-                    return folder
+        for segments in range(min(path.count(b"/"), DEPTH_MAX), 0, -1):
+            folder = take_tail(path, segments)
+            if (files := self._folders.find(folder)) and self._spell(files[0]).startswith(folder + b"/"):
+                return folder
         return b""
 
     def _spell(self, file: int) -> bytes:
@@ -112,27 +112,32 @@ class Matcher:
     def _index_crowd(self, tail: bytes) -> Index:
         if tail not in self._longer_tails:
             segments = tail.count(b"/") + 1
-            entries = ((take_tail(self._spell(file), segments), file) for file in self._crowds[tail])
-            self._longer_tails[tail] = Index(entries)
+            files = self._crowds[tail]
+            paths = map(self._spell, files) if tail else fold_paths(self._files)
+            self._longer_tails[tail] = Index((take_tail(path, segments) for path in paths), files)
         return self._longer_tails[tail]
 
     def _judge_tail(self, tail: bytes, files: Sequence[int], *, is_whole_value: bool) -> list[Fit]:
         segments = tail.count(b"/")
-        fitting = files if is_whole_value else [file for file in files if self._spell(file) == tail]
-        fits = []
-        if len(fitting) < len(files) and segments > 1:  # the value and the path go on differently
+        naming = claims.claim_by_tail(segments)
+        if is_whole_value and (len(files) == 1 or is_distinct(tail)):
+            return [Fit(naming, files)]
+        if is_whole_value and segments == 1:
+            return [Fit(claims.SHARED_NAME, files)]
+        with_this_path = [file for file in files if self._spell(file) == tail]
+        is_one = len(with_this_path) == 1 or (bool(with_this_path) and is_distinct(tail))
+        fits = [Fit(naming if is_one else claims.HELD, with_this_path)] if with_this_path else []
+        if segments > 1 and len(with_this_path) < len(files):
             fits.append(Fit(claims.HELD, files))
-        if len(fitting) == 1 or (fitting and is_distinct(tail)):
-            fits.append(Fit(claims.claim_by_tail(segments), fitting))
-        elif fitting:
-            fits.append(Fit(claims.SHARED_NAME if segments == 1 and is_whole_value else claims.HELD, fitting))
         return fits
 
     # -- by an id ----------------------------------------------------------------------------------------------------
 
     @cached_property
     def _ids(self) -> Index:
-        return Index((word, file) for file in range(len(self._files)) for word in list_ids(self._spell(file)))
+        return Index.of_pairs(
+            (word, file) for file, path in enumerate(fold_paths(self._files)) for word in list_ids(path)
+        )
 
     def _match_id(self, value: bytes) -> list[Fit]:
         word = strip_punctuation(value)
@@ -156,13 +161,12 @@ class Matcher:
 
     @cached_property
     def _folders(self) -> Index:
-        return Index(self._list_folders())
+        return Index.of_pairs(self._list_folders())
 
     def _list_folders(self) -> Iterator[tuple[bytes, int]]:
         """Yield each folder that a row may own, with one of its files."""
         previous = b""
-        for file in range(len(self._files)):
-            path = self._spell(file)
+        for file, path in enumerate(fold_paths(self._files)):
             for folder in list_folders(path):
                 if previous.startswith(folder + b"/"):
                     break

@@ -1,20 +1,25 @@
 """Collects what the values of columns claim of each file."""
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from garbagetruck.survey.rules import claims
-from garbagetruck.survey.rules.columns import SEPARATOR, Column, Text
+from garbagetruck.survey.rules.columns import Column, Text
+from garbagetruck.survey.rules.exact import ExactPaths
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.matching import FEW_FILES_MAX, Fit, Matcher
 from garbagetruck.survey.rules.paths import has_extension
 
 STRING_BYTES_MAX = 8_192
-"""A longer string is no path and no URL."""
+SPACES_MAX = 20
+"""A longer string, or one with more spaces, is prose. It can name a file only by being exactly its path."""
 SAMPLES_MAX = 5
+IDLE_STRINGS_MAX = 50_000
+IDLE_BYTES_MAX = 64
 
+_JSON_OR_ARRAY = re.compile(rb'\s*+(?:\{.*\}|\[.*\]|".*")\s*+', re.DOTALL)
 _JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"', re.DOTALL)
 _ELEMENT = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"|([^\s"{}\[\],][^"{}\[\],]*+)', re.DOTALL)
 _KEY = re.compile(rb'"\s*:')
@@ -43,69 +48,110 @@ def collect_names(files: Files, texts: Iterable[Text]) -> dict[Column, Names]:
     """Match every value with the files, and return what each column that has a value claims."""
     collector = _Collector(files)
     for column, values in texts:
-        if column not in collector.found:
-            collector.found[column] = Names()
-        collector.read(collector.found[column], values)
-    return collector.found
+        collector.read(column, values)
+    return collector.finish()
 
 
 def find_highest_claims(file_count: int, columns: Iterable[Names]) -> bytes:
     """Return the highest claim that any of these columns has of each file."""
-    highest = bytes(file_count)
-    for names in columns:
-        if names.claims:
-            highest = bytes(map(max, highest, names.claims, strict=True))
-    return highest
+    return _take_highest(file_count, (names.claims for names in columns))
+
+
+def _take_highest(file_count: int, claims_of_columns: Iterable[bytearray]) -> bytes:
+    match [each for each in claims_of_columns if each]:
+        case []:
+            return bytes(file_count)
+        case [only]:
+            return bytes(only)
+        case several:
+            return bytes(map(max, *several, strict=True))
 
 
 class _Collector:
     def __init__(self, files: Files) -> None:
-        self._count = len(files)
+        self._files = files
+        self._exact_paths = ExactPaths(files)
         self._matcher = Matcher(files)
-        self.found: dict[Column, Names] = {}
+        self._found: dict[Column, Names] = defaultdict(Names)
+        self._exact: dict[Column, bytearray] = defaultdict(lambda: bytearray(len(files)))
+        """The claims of the values that are exactly a path."""
+        self._idle: set[bytes] = set()
+        """Some short strings that fit nothing. The keys of JSON, for example, come again and again."""
 
-    def read(self, names: Names, values: bytes) -> None:
-        for value, rows in Counter(filter(None, values.split(SEPARATOR))).items():
-            if value[0] not in b'[{"':
-                self._count_value(names, value, rows, has_file=self._match(names, value))
-            elif self._match(names, value):  # a file's name may begin with a bracket, too
-                self._count_value(names, value, rows, has_file=True)
-            elif _KEY.search(value):
-                self._read_object(names, value, rows)
-            else:
-                for quoted, bare in _ELEMENT.findall(value):
-                    if (element := quoted or bare.rstrip()) and element.lower() != b"null":
-                        self._count_value(names, element, rows, has_file=self._match(names, element))
+    def read(self, column: Column, values: bytes) -> None:
+        names = self._found[column]
+        exact, others = self._exact_paths.split_off(values)
+        if exact:
+            names.values += len(exact)
+            names.example = names.example or (self._files.get_path(exact[0][0]), exact[0][0])
+            claimed = self._exact[column]
+            for file, claim in exact:
+                claimed[file] = claim
+        for value, rows in Counter(others).items():
+            self._read_value(names, value, rows)
+
+    def finish(self) -> dict[Column, Names]:
+        """Add the exact paths to the claims, after matching in full those that may fit further files."""
+        if self._exact:
+            highest = _take_highest(len(self._files), self._exact.values())
+            without_path = (file for file, claim in enumerate(highest) if not claim)
+            shared = self._exact_paths.find_paths_that_may_fit(without_path, set(highest) - {claims.NONE})
+            for column, claimed in self._exact.items():
+                names = self._found[column]
+                for file in filter(claimed.__getitem__, shared):
+                    claimed[file] = claims.NONE
+                    self._match(names, self._files.get_raw_path(file))
+                names.claims = bytearray(_take_highest(len(self._files), [claimed, names.claims]))
+        return dict(self._found)
+
+    def _read_value(self, names: Names, value: bytes, rows: int) -> None:
+        has_file = self._match(names, value)  # a file's name may begin with a bracket, too
+        if not _JSON_OR_ARRAY.fullmatch(value):
+            self._count_value(names, value, rows, has_file=has_file)
+        elif _KEY.search(value):
+            self._read_object(names, value, rows)
+        else:
+            for quoted, bare in _ELEMENT.findall(value):
+                element = bare if value.startswith(b"{") and bare != b"NULL" else b""  # JSON has no bare strings
+                if element := quoted or element:
+                    self._count_value(names, element, rows, has_file=self._match(names, element))
 
     def _read_object(self, names: Names, value: bytes, rows: int) -> None:
         """Match the strings of a JSON object. It has other strings, too, so it lacks its file only if none fits."""
-        strings = dict.fromkeys(_JSON_STRING.findall(value))
-        if [each for each in strings if self._match(names, each)]:
+        strings = _JSON_STRING.findall(value)
+        if [each for each in set(strings) - self._idle if self._match(names, each)]:
             self._count_value(names, value, rows, has_file=True)
         elif name := next(filter(has_extension, strings), None):
             self._count_value(names, name, rows, has_file=False)
 
     def _match(self, names: Names, string: bytes) -> bool:
         """Record what a string claims. Return True if it fits a file or a folder."""
-        if not 0 < len(string) <= STRING_BYTES_MAX:
+        if not 0 < len(string) <= STRING_BYTES_MAX or string in self._idle or string.count(b" ") > SPACES_MAX:
             return False
-        fits = self._matcher.match(string)
-        if not fits:
-            if folder := self._matcher.match_folder(string):
-                names.folders.add(folder)
-            return bool(folder)
+        if fits := self._matcher.match(string):
+            for fit in fits:
+                self._record(names, string, fit)
+            return True
+        if folder := self._matcher.match_folder(string):
+            names.folders.add(folder)
+            return True
+        if len(self._idle) == IDLE_STRINGS_MAX:
+            self._idle.clear()
+        if len(string) <= IDLE_BYTES_MAX:
+            self._idle.add(string)
+        return False
+
+    def _record(self, names: Names, string: bytes, fit: Fit) -> None:
+        if len(fit.files) > FEW_FILES_MAX:
+            if fit in names.crowds:
+                return
+            names.crowds.add(fit)
         if not names.claims:
-            names.claims = bytearray(self._count)
-        for fit in fits:
-            if len(fit.files) > FEW_FILES_MAX:
-                if fit in names.crowds:
-                    continue
-                names.crowds.add(fit)
-            for file in fit.files:
-                names.claims[file] = max(names.claims[file], fit.claim)
-            if names.example is None and claims.is_naming(fit.claim):
-                names.example = (string.decode(errors="surrogateescape"), fit.files[0])
-        return True
+            names.claims = bytearray(len(self._files))
+        for file in fit.files:
+            names.claims[file] = max(names.claims[file], fit.claim)
+        if names.example is None and claims.is_naming(fit.claim):
+            names.example = (string.decode(errors="surrogateescape"), fit.files[0])
 
     @staticmethod
     def _count_value(names: Names, value: bytes, rows: int, *, has_file: bool) -> None:

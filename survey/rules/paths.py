@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from functools import lru_cache
 
+from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.spelling import fold, strip_punctuation
 
 ID_BYTES_MIN = 11
@@ -18,13 +19,21 @@ SHARD_FOLDERS = 2
 DEPTH_MAX = 30
 """No id is looked for further above the file, and no longer tail is told from one of this length."""
 
-_SLASHES = re.compile(rb"(?:[/\\]\.?(?=[/\\]))*[/\\]")
+_SLASHES = re.compile(rb"[/\\](?:\.?[/\\])*+")
 _EXTENSION = re.compile(rb"\.[A-Za-z][A-Za-z0-9]{1,4}\Z")
 
 
 def fold_path(path: bytes) -> bytes:
     """Return the spelling in which paths and values are compared. A backslash counts as a slash."""
-    folded = b"/" + fold(path)
+    return _tidy_slashes(b"/" + fold(path))
+
+
+def fold_paths(files: Files) -> Iterator[bytes]:
+    """Yield what `fold_path` makes of each file's path."""
+    return files.convert_paths(lambda paths: _tidy_slashes(b"/" + fold(paths).replace(b"\0", b"\0/")))
+
+
+def _tidy_slashes(folded: bytes) -> bytes:
     if b"\\" in folded or b"//" in folded or b"/./" in folded:
         return _SLASHES.sub(b"/", folded)
     return folded

@@ -12,7 +12,7 @@ from itertools import pairwise
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.index import Index
-from garbagetruck.survey.rules.paths import fold_path
+from garbagetruck.survey.rules.paths import fold_path, fold_paths
 
 HELD = -1
 """Stands for a file that the query holds without naming it."""
@@ -24,7 +24,7 @@ def match_query(files: Files, paths: Iterable[bytes]) -> array[int]:
     Raise `SurveyError` if the query returns a `*` with nothing before it.
     """
     named = array("i", [0]) * len(files)
-    index = Index((fold_path(files.get_raw_path(file)), file) for file in range(len(files)))
+    index = Index(fold_paths(files), range(len(files)))
     prefixes = set()
     for path in paths:
         if path.endswith(b"*"):

@@ -33,6 +33,13 @@ def test_column_with_a_single_path_is_chosen():
     assert choose(PHOTOS, values) == ["photos.key", "sites.logo"]
 
 
+def test_column_of_uploaded_names_is_not_chosen_for_a_few_namesakes():
+    theme = ["logo.png", "banner.png", "favicon.png"]
+    names = [*theme, *(f"scan {each}.pdf" for each in range(50))]
+    paths = [*PHOTOS, *(f"theme/{each}" for each in theme)]
+    assert choose(paths, {"photos.key": PHOTOS, "photos.name": names}) == ["photos.key"]
+
+
 @pytest.mark.parametrize("label", ["historicalphoto.key", "admin_log.object"])
 def test_history_or_log_is_chosen_only_if_no_other_table_names_the_folder(label):
     assert choose(PHOTOS, {"photos.key": PHOTOS[:6], label: PHOTOS}) == ["photos.key"]

@@ -1,6 +1,7 @@
 """Naming is exact: what might fit a file by chance only holds it (I19)."""
 
 import json
+import random
 
 import pytest
 
@@ -53,7 +54,17 @@ def test_value_names_its_file(path, value):
 
 
 @pytest.mark.parametrize(
-    "value", ["see up/a.jpg", "up/a.jpg is gone", "other/a.jpg", "data.jpg", "a", "<img src='up/a.jpg'>"]
+    "value",
+    [
+        "see up/a.jpg",
+        "up/a.jpg is gone",
+        "other/a.jpg",
+        "data.jpg",
+        "[a.jpg](/up/b.jpg)",
+        "[a.jpg] or [b]",
+        "a",
+        "<img src='up/a.jpg'>",
+    ],
 )
 def test_prose_and_other_paths_name_nothing(value):
     assert judge(["up/a.jpg"], value) == (set(), set())
@@ -65,6 +76,25 @@ def test_title_only_holds_the_file_that_is_called_like_it():
 
 def test_longest_tail_wins():
     assert judge(["a.jpg", "old/a.jpg", "new/a.jpg"], "/media/old/a.jpg") == ({"old/a.jpg"}, set())
+
+
+@pytest.mark.parametrize("value", ["up/a.jpg", "/up/a.jpg"])
+def test_whole_path_names_its_file_and_holds_a_mirror_of_it(value):
+    assert judge(["up/a.jpg", "cache/up/a.jpg"], value) == ({"up/a.jpg"}, {"cache/up/a.jpg"})
+
+
+@pytest.mark.parametrize("value", ['["up/my scan.jpg"]', '{"up/my scan.jpg"}', "{up/my scan.jpg}"])
+def test_array_of_one_names_by_its_element(value):
+    assert collect(["up/my scan.jpg"], value).claims[0] == claims.claim_by_tail(2)
+
+
+def test_shortcut_for_exact_paths_changes_no_claim_of_another_file(seed):
+    chance = random.Random(seed)
+    segments = ["up", "UP", "a.jpg", "a.jpg.webp", HEX, f"{HEX}.jpg", "17"]
+    for _ in range(300):
+        paths = list({"/".join(chance.choices(segments, k=chance.randint(1, 4))): 0 for _ in range(15)})
+        values = paths[:4]
+        assert collect(paths, *values).claims[4:] == collect(paths, *(f"./{each}" for each in values)).claims[4:]
 
 
 def test_path_that_goes_on_differently_is_only_held():

@@ -49,6 +49,7 @@ def test_evidence_ends_when_the_declaration_loses_a_column_or_changes_its_query(
     [
         ("up/a.jpg", "up/a.jpg", '{"src": "\\/up\\/a.jpg"}', False),
         ("up/a.jpg", "up/a.jpg", "old/a.jpg", True),
+        ("x/up%2Fa.jpg", "up/a.jpg", "see up/a.jpg", False),
         ("up/a.jpg", "a.jpg", "old/a.jpg", False),
         (f"up/{LONG}.jpg", f"up/{LONG}.jpg", f"see {LONG}.jpg", False),
         (f"up/{LONG}/a.jpg", LONG, f"/api/files?id={LONG}", False),
