@@ -72,7 +72,7 @@ class Derived:
     states: bytes
     """`NAMED`, `MENTIONED`, `LOGGED` or `UNKNOWN`."""
     originals: Sequence[int]
-    """The file from which it may be derived, or `NO_FILE`. A mentioned file has only a likely original that is named."""
+    """The file from which it may be derived, or `NO_FILE`. That of a mentioned file must be likely, and named."""
     is_likely: Sequence[int]
 
     def list_needed(self) -> Iterator[int]:

@@ -134,6 +134,8 @@ def _list_strings(value: str) -> Iterator[tuple[str, bool]]:
                 nodes += elements
             case dict(members):
                 nodes += members.values()
+            case _:
+                pass
 
 
 def _plan_statements(lessons: Sequence[_Lesson], declared: Collection[Column]) -> dict[_Statement, Sequence[int]]:

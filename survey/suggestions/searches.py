@@ -59,7 +59,7 @@ class Searches:
         """Return a column of each log that mentions one of these files, or a named file that it would spare later."""
         look = self._look
         named = list(filter(look.is_named, range(0, len(look.files), 1 + len(look.files) // NAMED_SAMPLES)))
-        found = []
+        found: list[Column] = []
         for _, table in groupby(sorted(self.logs), lambda each: (each.database, each.table_label)):
             read = partial(self._read, list(table))
             found += {column for _, column in find_mentions(self._as_never_named(chain(spared, named)), read)}

@@ -28,7 +28,7 @@ def find_shape(folder: bytes) -> bytes:
 @lru_cache(maxsize=4_096)
 def take_varying_segments(folder: bytes) -> bytes:
     """Return `2026/01` for `photos/2026/01`, and for `cache/small/2026/01`."""
-    return b"/".join(filter(_find_placeholder, folder.split(b"/")))
+    return b"/".join(each for each in folder.split(b"/") if _find_placeholder(each))
 
 
 @lru_cache(maxsize=4_096)
