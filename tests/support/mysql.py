@@ -51,6 +51,22 @@ class Server:
         return f"mysql://{user}:{PASSWORD}@127.0.0.1:{self.port}/{quote(database, safe='')}"
 
 
+@dataclass(frozen=True)
+class Application:
+    """A database and the user who surveys it."""
+
+    server: Server
+    name: str
+    user: str
+
+    @property
+    def dsn(self):
+        return self.server.dsn(self.user, self.name)
+
+    def run(self, *statements):
+        return self.server.run(*statements, database=self.name)
+
+
 @contextmanager
 def running_server(kind="mariadb", options=()):
     """Start a server of the kind "mariadb" or "mysql", with these further options."""

@@ -59,7 +59,9 @@ def describe_tables(connection: Connection) -> dict[str, Table]:
 
     The catalog's lists are joined here, because the server would take `Photos` and `photos` for one table.
     """
-    kinds = dict(_ask(connection, "SHOW FULL TABLES"))
+    # Without the engine, MariaDB opens no definition, and calls a system-versioned table a base table.
+    listed = "SELECT table_name, table_type, engine FROM information_schema.tables WHERE table_schema = DATABASE()"
+    kinds = {name: kind for name, kind, _ in _ask(connection, listed)}
     tables = {name: Table(name, kind == "SYSTEM VERSIONED") for name, kind in kinds.items() if "VIEW" not in kind}
     columns = """SELECT table_name, column_name, data_type, character_set_name, collation_name
                  FROM information_schema.columns WHERE table_schema = DATABASE() ORDER BY ordinal_position"""

@@ -21,6 +21,7 @@ IDLE_MAX_S = 86_400
 """How long the server keeps the connection while a place is listed."""
 LOCK_WAIT_S = 2
 
+UNKNOWN_WARNINGS = 0
 DATABASE_DENIED = 1044
 NO_SUCH_COLUMN = 1054
 TABLE_DENIED = 1142
@@ -28,6 +29,7 @@ NO_SUCH_TABLE = 1146
 LOCK_TIMEOUT = 1205
 RIGHT_MISSING = 1227
 TABLE_CHANGED = 1412
+CONNECTION_LOST = 2013
 
 _LOGIN = (Failure.PERMISSION, "check the user, and the password in the address or in MYSQL_PWD")
 _GRANT = (Failure.PERMISSION, "grant the user SELECT on what it has to read")
@@ -42,13 +44,13 @@ _EXPLANATIONS = frozendict(
         NO_SUCH_COLUMN: _MIGRATION,
         TABLE_CHANGED: _MIGRATION,
         LOCK_TIMEOUT: _MIGRATION,
+        CONNECTION_LOST: _NETWORK,
         1045: _LOGIN,
         1049: (Failure.NOT_FOUND, "correct the database's name in the address"),
         1143: _GRANT,  # a column is denied
         1698: _LOGIN,
         2003: _NETWORK,
         2006: _NETWORK,
-        2013: _NETWORK,
         2026: (Failure.SETTINGS, "turn on TLS in the server; to connect without it, write ssl-mode=DISABLED"),
     }
 )
@@ -99,7 +101,7 @@ class Connection:
         self.fetch("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY")
         # The server's default of `sql_select_limit` could cut results short without a word.
         self.fetch(
-            f"""SET SESSION autocommit = 1, sql_select_limit = {2**64 - 1}, sql_big_selects = 1, max_error_count = 1024,
+            f"""SET SESSION autocommit = 1, sql_select_limit = {2**64 - 1}, sql_big_selects = 1,
             lock_wait_timeout = {LOCK_WAIT_S}, innodb_lock_wait_timeout = {LOCK_WAIT_S},
             net_write_timeout = {SILENCE_MAX_S}, wait_timeout = {IDLE_MAX_S}"""
         )
@@ -130,8 +132,12 @@ class Connection:
             self._is_streaming = False
 
     def list_warnings(self) -> dict[int, str]:
-        """Return the last statement's warnings by their numbers."""
-        return {int(code): text.decode(errors="replace") for _, code, text in self.fetch("SHOW WARNINGS")}
+        """Return the last statement's warnings by their numbers. The server keeps only the first few."""
+        shown = self.fetch("SHOW WARNINGS")
+        warnings = {int(code): text.decode(errors="replace") for _, code, text in shown}
+        if int(self.fetch("SHOW COUNT(*) WARNINGS")[0][0]) > len(shown):
+            warnings[UNKNOWN_WARNINGS] = "it has more warnings than the server shows"
+        return warnings
 
     def close(self) -> None:
         with suppress(pymysql.Error):
@@ -149,8 +155,10 @@ class Connection:
             yield
         except pymysql.Error as error:
             match error.args:
+                case (0, ""):
+                    raise ServerError(self.title, CONNECTION_LOST, "the connection is closed") from error
                 case (int(code), str(message)):
-                    raise ServerError(self.title, code, message or "the connection is closed") from error
+                    raise ServerError(self.title, code, message) from error
                 case _:
                     raise ServerError(self.title, 0, str(error)) from error
         except RuntimeError as error:  # a way to log in needs a library that is missing

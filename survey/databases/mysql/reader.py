@@ -8,7 +8,14 @@ from garbagetruck.survey.databases.batches import UNKNOWN_COLUMNS, group_by_tabl
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.databases.mysql.address import Address, parse_address
 from garbagetruck.survey.databases.mysql.catalog import Table, describe_tables
-from garbagetruck.survey.databases.mysql.connection import NO_SUCH_COLUMN, NO_SUCH_TABLE, Connection, ServerError, quote
+from garbagetruck.survey.databases.mysql.connection import (
+    NO_SUCH_COLUMN,
+    NO_SUCH_TABLE,
+    UNKNOWN_WARNINGS,
+    Connection,
+    ServerError,
+    quote,
+)
 from garbagetruck.survey.databases.mysql.replicas import wait_for_replica
 from garbagetruck.survey.databases.mysql.rights import require_whole_database
 from garbagetruck.survey.databases.mysql.tables import JOINED_BYTES_MAX, TableReader
@@ -17,7 +24,7 @@ from garbagetruck.survey.rules.columns import Column, Text
 
 _ONE_SELECT = "write one SELECT statement that the server can run"
 _DUPLICATE_COLUMN = 1060
-_CUT_SHORT = (1260, 1301, 1931, 4186)
+_CUT_SHORT = (1260, 1301, 1931, 4186, UNKNOWN_WARNINGS)
 """The warnings of a result that is cut short: by GROUP_CONCAT, by a packet's size, by rows examined, by recursion."""
 
 
@@ -93,8 +100,9 @@ class MysqlDatabase:
             raise SurveyError(failure, f"`query` fails on {self.title}: {error.message}", remedy) from error
         for code, message in self._connection.list_warnings().items():
             if code in _CUT_SHORT:
-                problem = f"the result of `query` is not complete: {message}"
-                raise SurveyError(Failure.SETTINGS, problem, "return each path in a row of its own, and set no limit")
+                problem = f"the result of `query` may not be complete: {message}"
+                remedy = "change it so that it runs without warnings"
+                raise SurveyError(Failure.SETTINGS, problem, remedy)
 
     def quote(self, name: str) -> str:
         return quote(name)

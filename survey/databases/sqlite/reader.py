@@ -3,6 +3,7 @@
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import Literal
 
@@ -17,7 +18,10 @@ from garbagetruck.survey.rules.columns import Column, Text
 
 VERSION_MIN = (3, 37)
 """The first version of the library that lists a database's tables with their kinds."""
+COLUMNS_MAX = 1000
+"""The most columns in one statement. The widest table would leave no room for its key."""
 
+_MISTAKES = {"SQLITE_ERROR", "SQLITE_AUTH", "SQLITE_READONLY", "SQLITE_MISMATCH", "SQLITE_TOOBIG"}
 _READING = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
 _IGNORE = "if no file's name can stand there, add it to `ignore`"
 
@@ -52,7 +56,7 @@ class SqliteDatabase:
         return [Column(self.title, "", table, name) for table, name in found]
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
-        tables = group_by_table(columns)
+        tables = [part for each in group_by_table(columns) for part in batched(each, COLUMNS_MAX, strict=False)]
         done, position = 0, None
         while done < len(tables):
             texts, done, position = self._run(partial(self._read_on, tables=tables, done=done, position=position))
@@ -69,7 +73,7 @@ class SqliteDatabase:
         """Do nothing, since nothing stays open."""
 
     def _read_on(
-        self, connection: sqlite3.Connection, tables: list[list[Column]], done: int, position: Position | None
+        self, connection: sqlite3.Connection, tables: Sequence[Sequence[Column]], done: int, position: Position | None
     ) -> tuple[list[Text], int, Position | None]:
         """Read one transaction's share. Small tables share one, because each connection parses the whole schema."""
         texts: list[Text] = []
@@ -78,7 +82,7 @@ class SqliteDatabase:
             try:
                 batch = read_batch(connection, tables[done], position)
             except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:  # the upper bits only add detail
                     raise
                 problem = f"the table {tables[done][0].table_label} of {self._path} cannot be read: {error}"
                 raise SurveyError(Failure.REFUSED, problem, f"try again after a migration; {_IGNORE}") from error
@@ -95,7 +99,7 @@ class SqliteDatabase:
             cursor = connection.execute(query)
             values = [each for row in cursor for each in row if each is not None]
         except sqlite3.Error as error:
-            if getattr(error, "sqlite_errorname", "").startswith(("SQLITE_BUSY", "SQLITE_READONLY_", "SQLITE_CORRUPT")):
+            if getattr(error, "sqlite_errorname", "SQLITE_ERROR") not in _MISTAKES:  # the driver's own errors have none
                 raise
             raise SurveyError(Failure.SETTINGS, f"`query` fails on {self._path}: {error}", remedy) from error
         if cursor.description is None:
@@ -106,10 +110,6 @@ class SqliteDatabase:
         try:
             return run_transaction(self._path, work)
         except (sqlite3.Error, UnicodeError) as error:
-            if getattr(error, "sqlite_errorname", "") == "SQLITE_READONLY_ROLLBACK":
-                problem = f"{self._path} has a transaction that a crash has left unfinished"
-                remedy = "start the application, which rolls it back"
-                raise SurveyError(Failure.UNREACHABLE, problem, remedy) from error
             remedy = "check the file with `PRAGMA integrity_check`"
             raise SurveyError(Failure.INVALID_ANSWER, f"{self._path} cannot be read: {error}", remedy) from error
 

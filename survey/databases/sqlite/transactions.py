@@ -14,15 +14,18 @@ application's own process. See https://sqlite.org/walformat.html and https://sql
 
 import fcntl
 import sqlite3
+import threading
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.survey.errors import Failure, SurveyError
 
 LOCK_WAIT_S = 5.0
+BLOCKING_MAX_S = 10.0
+"""The longest transaction outside WAL mode, where writers wait for it. A batch takes milliseconds."""
 RETRY_DELAY_S = 0.005
 
 _MAGIC = b"SQLite format 3\0"
@@ -64,21 +67,51 @@ def run_transaction[T](path: Path, work: Callable[[sqlite3.Connection], T]) -> T
 def _try_transaction[T](path: Path, work: Callable[[sqlite3.Connection], T]) -> T:
     with path.open("rb", buffering=0) as file:
         _take_shared_lock(file)
-        parameters, absent = _choose_access(path, file.read(_READ_VERSION.stop))
+        header = file.read(_READ_VERSION.stop)
+        parameters, absent = _choose_access(path, header)
         uri = f"{path.as_uri()}?mode=ro&{parameters}"
         with closing(sqlite3.connect(uri, uri=True, timeout=0, autocommit=True)) as connection:
             try:
                 _begin(connection, is_alone=absent is not None)
-                result = work(connection)
+                with nullcontext() if header[_READ_VERSION] == _WAL_MODE else _interrupting_in_time(connection):
+                    result = work(connection)
             except sqlite3.Error as error:
-                name = getattr(error, "sqlite_errorname", "")
-                if name.startswith("SQLITE_BUSY") or name in _PASSING:
-                    raise _DisturbedError from error
+                _raise_if_about_file(path, error)
                 raise
             finally:
                 if absent and absent.exists():
                     raise _DisturbedError  # a result or an error may come from pages of different times
             return result
+
+
+@contextmanager
+def _interrupting_in_time(connection: sqlite3.Connection) -> Iterator[None]:
+    has_ended = threading.Event()
+
+    def interrupt() -> None:
+        while not has_ended.wait(BLOCKING_MAX_S):  # an interrupt between two statements has no effect
+            connection.interrupt()
+
+    timer = threading.Thread(target=interrupt, name="sqlite-timer")
+    timer.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        timer.join()
+
+
+def _raise_if_about_file(path: Path, error: sqlite3.Error) -> None:
+    name = getattr(error, "sqlite_errorname", "")
+    if name.startswith("SQLITE_BUSY") or name in _PASSING:
+        raise _DisturbedError from error
+    if name == "SQLITE_READONLY_ROLLBACK":
+        problem = f"{path} has a transaction that a crash has left unfinished"
+        raise SurveyError(Failure.UNREACHABLE, problem, "start the application, which rolls it back") from error
+    if name == "SQLITE_INTERRUPT":
+        problem = f"a statement on {path} was ended after {BLOCKING_MAX_S:.0f} s, since it blocks the application"
+        remedy = "make `query` faster, or let the application use `PRAGMA journal_mode = WAL`"
+        raise SurveyError(Failure.REFUSED, problem, remedy) from error
 
 
 def _take_shared_lock(file: BinaryIO) -> None:
