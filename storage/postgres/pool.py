@@ -1,4 +1,4 @@
-"""A pool of PostgreSQL connections, used by both the storage and the `sql` handler.
+"""A pool of PostgreSQL connections, used by the storage, the `sql` handler and the survey.
 
 The pool chooses a host, sets up TLS, validates the server, and hands out a connection for one transaction at a time. A
 *pooler* is an external proxy such as PgBouncer.
@@ -52,6 +52,8 @@ that lost power during a COPY would keep its locks for the kernel's default of t
 DATABASE_ID = """SELECT pg_catalog.concat(system_identifier, '/', oid)
     FROM pg_catalog.pg_control_system(), pg_catalog.pg_database WHERE datname = pg_catalog.current_database()"""
 """A query for an id that identifies the database. Standbys and other physical copies return the same id."""
+SERVER_ID = "SELECT pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_postmaster_start_time()), 'hex')"
+"""A query for an id that identifies the server until it restarts. Each standby has its own."""
 
 type _TlsOption = ssl.SSLContext | bool | str | None
 
@@ -150,23 +152,33 @@ class Pool:
 
     @asynccontextmanager
     async def transaction(
-        self, isolation: str, *, readonly: bool = False, wait_s: float | None = None, database_id: str = ""
+        self,
+        isolation: str,
+        *,
+        readonly: bool = False,
+        wait_s: float | None = None,
+        database_id: str = "",
+        server_id: str = "",
+        settings: Mapping[str, str] = frozendict(),
     ) -> AsyncIterator[Any]:
         """Yield a driver connection inside a transaction, which is committed when the block ends.
 
-        `isolation` is `read_committed` or `repeatable_read`. The latter is upgraded to serializable if that is the
-        server's default, since serializable isolation protects applications only if every writer uses it. `wait_s` is
-        the timeout for getting a connection.
+        `isolation` is `read_committed`, `repeatable_read` or `snapshot`. `repeatable_read` is upgraded to serializable
+        if that is the server's default, since serializable isolation protects applications only if every writer uses
+        it. `snapshot` is the same level, and is never upgraded. `wait_s` is the timeout for getting a connection.
+        `settings` are further server settings for this transaction.
 
-        Raises `WrongServerError` if the server does not have the required role, or if `database_id` is given and
-        differs from the result of `DATABASE_ID`.
+        Raises `WrongServerError` if the server does not have the required role, or if `database_id` or `server_id` is
+        given and differs from the result of `DATABASE_ID` or `SERVER_ID`.
         """
         pool = self._pool
         assert pool is not None, "it is open"
         connection = await pool.acquire(timeout=wait_s)
         ended = False
         try:
-            await self._begin_and_check_server(connection, isolation, database_id, readonly=readonly)
+            await self._begin_and_check_server(
+                connection, isolation, settings, readonly=readonly, database_id=database_id, server_id=server_id
+            )
             yield connection
             await connection.execute("COMMIT")
             ended = True
@@ -184,7 +196,14 @@ class Pool:
                 _terminate(connection)
 
     async def _begin_and_check_server(
-        self, connection: Any, isolation: str, database_id: str, *, readonly: bool
+        self,
+        connection: Any,
+        isolation: str,
+        settings: Mapping[str, str],
+        *,
+        readonly: bool,
+        database_id: str,
+        server_id: str,
     ) -> None:
         """Begin a transaction, and raise `WrongServerError` if the server has the wrong role or database.
 
@@ -195,11 +214,13 @@ class Pool:
             conditions["a primary"] = "NOT pg_catalog.pg_is_in_recovery()"
         if database_id:
             conditions[f"the server of the database {database_id}"] = f"({DATABASE_ID}) = {_quote_literal(database_id)}"
+        if server_id:
+            conditions["the one that answered before"] = f"({SERVER_ID}) = {_quote_literal(server_id)}"
         check = ""
         if conditions:
             check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer"
         try:
-            await self._begin_transaction(connection, isolation, readonly=readonly, then=check)
+            await self._begin_transaction(connection, isolation, settings, readonly=readonly, then=check)
         except asyncpg.DivisionByZeroError, asyncpg.FeatureNotSupportedError:  # a standby refuses `serializable`
             if not conditions:
                 raise
@@ -209,15 +230,21 @@ class Pool:
             ) from None
 
     async def _begin_transaction(
-        self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False, then: str = ""
+        self,
+        connection: Any,
+        isolation: str = "read_committed",
+        settings: Mapping[str, str] = frozendict(),
+        *,
+        readonly: bool = False,
+        then: str = "",
     ) -> None:
         """Begin a transaction, apply its settings and run the SQL in `then`, all in one round trip."""
         if isolation == "repeatable_read" and self._is_serializable:
             isolation = "serializable"
-        mode = isolation.replace("_", " ")
+        mode = "repeatable read" if isolation == "snapshot" else isolation.replace("_", " ")
         if readonly:
             mode += " READ ONLY"
-        settings = {**self._address.settings, **self._settings.in_transaction}
+        settings = {**self._address.settings, **self._settings.in_transaction, **settings}
         await connection.execute(
             f"BEGIN ISOLATION LEVEL {mode}; {_build_set_config_sql(settings, local=True)}; {_DURABLE}; {then}"
         )
