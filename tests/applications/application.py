@@ -14,10 +14,12 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests import programs
+from tests.applications.databases import SiteDatabase
 
 CHECKOUT = Path(__file__).parents[2]
 CHANGES = ("replace", "delete", "cascade", "delete_by_sql", "roll_back")
@@ -28,15 +30,16 @@ CHANGES = ("replace", "delete", "cascade", "delete_by_sql", "roll_back")
 class Application:
     command: list[str | Path]
     folder: Path
-    owner_url: str
-    """The address with which the application writes."""
-    reader_url: str
-    """The address of a role that can only read."""
+    database: SiteDatabase
     needed: dict[str, str] = field(default_factory=dict)
     """The ground truth after the last action."""
 
     def do(self, *actions):
-        settings = {"DATABASE_URL": self.owner_url, "MEDIA_ROOT": str(self.folder), "PYTHONPATH": str(CHECKOUT)}
+        settings = {
+            "DATABASE_URL": self.database.owner_url,
+            "MEDIA_ROOT": str(self.folder),
+            "PYTHONPATH": str(CHECKOUT),
+        }
         done = subprocess.run(
             [*self.command, *actions],
             env=os.environ | settings | {"LC_ALL": "C.UTF-8"},
@@ -55,7 +58,18 @@ class Application:
         return {path for path, reason in self.needed.items() if reason in reasons}
 
 
-def find_command(site):
+@contextmanager
+def fill_application(site, create_database, parent):
+    """Yield a filled application, whose folder lies in `parent`."""
+    command = _find_command(site)
+    (parent / "media").mkdir()
+    with create_database() as database:
+        application = Application(command, parent / "media", database)
+        application.do("fill", *CHANGES)
+        yield application
+
+
+def _find_command(site):
     """The command that runs `wagtail`, `django` or `rails`."""
     if site == "rails":
         ruby = programs.program("ruby")

@@ -9,7 +9,7 @@ from reversion.models import Version
 
 from tests.applications import django_project
 from tests.applications.django_project import make_document, make_picture, make_title
-from tests.applications.django_site.models import Album, Article, Contract, Photo
+from tests.applications.django_site.models import Album, Article, Contract, Photo, Receipt
 
 
 def fill():
@@ -21,6 +21,7 @@ def fill():
     for number in range(20):
         _add_contract(number)
         _add_article(100 + number)
+        Receipt.objects.create(file=make_document(700 + number))
     with reversion.create_revision():
         embedded = Photo.objects.earliest("id").image["large"]
         Article.objects.create(text=f'<p>Look: <img src="{embedded.url}"></p>', attachment=make_document(99))
@@ -33,14 +34,19 @@ def replace():
         _show(photo)
     for contract in Contract.objects.order_by("id")[:3]:
         contract.scan = make_document(300 + contract.pk)
+        contract.uploaded_as = contract.scan.name
         contract.save()
     for article in Article.objects.order_by("id")[:3]:
         with reversion.create_revision():
             article.attachment = make_document(400 + article.pk)
             article.save()
+    for receipt in Receipt.objects.order_by("id")[:3]:
+        receipt.file = make_document(800 + receipt.pk)
+        receipt.save()
 
 
 def delete():
+    Receipt.objects.latest("id").delete()
     for photo in Photo.objects.order_by("id")[1:4]:
         LogEntry.objects.log_actions(User.objects.get().pk, [photo], DELETION)
         photo.delete()
@@ -77,6 +83,7 @@ def list_needed():
     needed |= {each.field_dict["attachment"].name: "history" for each in Version.objects.get_for_model(Article)}
     needed |= {contract.scan.name: "row" for contract in Contract.objects.all()}
     needed |= {article.attachment.name: "row" for article in Article.objects.all()}
+    needed |= {receipt.file.name: "row" for receipt in Receipt.objects.all()}
     for photo in Photo.objects.all():
         needed[photo.image.name] = "row"
         for options in aliases.all().values():

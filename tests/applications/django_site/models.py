@@ -1,4 +1,4 @@
-"""Photos have thumbnails, contracts have django-simple-history, and articles have django-reversion."""
+"""Photos have thumbnails, contracts have django-simple-history, articles have django-reversion, and receipts nothing."""
 
 import reversion
 from django.db import models
@@ -17,6 +17,10 @@ class Photo(models.Model):
 
     def __str__(self):
         return self.image.name
+
+
+class Receipt(models.Model):
+    file = models.FileField(upload_to="receipts")
 
 
 class Contract(models.Model):

@@ -42,8 +42,8 @@ class Upload:
 class Layout:
     """An application's uploads. Of the files of its `DELETED` ones, a survey must find the percentage `finds`.
 
-    That floor is what a slow prototype of the rules found in the worst of 200 draws, less a margin where names are
-    left to chance. The prototype ran no query, so a layout with a query has the floor that its query should reach.
+    That floor must hold for every seed. So it lies five standard deviations below what is usually found, and at least
+    a twentieth below the worst of 40 draws.
     """
 
     def __init__(self, *kinds, finds, query="", uploads=200, garbage_tenths=3):

@@ -33,6 +33,8 @@ class Scene:
 
     paths: dict[str, None] = field(default_factory=dict)
     in_use: set[str] = field(default_factory=set)
+    outliving: set[str] = field(default_factory=set)
+    """The files in use whose rows are deleted."""
     deleted: set[str] = field(default_factory=set)
     """The garbage that had rows at the first survey."""
     fields: dict[str, Field] = field(default_factory=dict)
@@ -54,6 +56,8 @@ class Scene:
         if fate is Fate.ROLLED_BACK:
             return
         (self.deleted if fate is Fate.DELETED else self.in_use).update(files)
+        if fate is Fate.STILL_NEEDED:
+            self.outliving.update(files)
         both = [self.rows_before, self.rows_after]
         self._insert(kind.rows, fields, files, both if fate is Fate.USED else [self.rows_before])
         self._insert(kind.lasting_rows, fields, files, both)

@@ -57,8 +57,8 @@ def fill_in(template, fields, files=()):
 def draw_fields(random, count):
     """Yield the fields of each upload.
 
-    `stem` and `name` are the uploader's, and often recur. `suffixed` and `counted` are the stem after a storage has made
-    it unique, by a random suffix or by a counter.
+    `stem` and `name` are the uploader's, and often recur. `suffixed` and `counted` are the stem after a storage has
+    made it unique, by a random suffix or by a counter.
     """
     owners = [_draw_uuid(random) for _ in range(OWNERS)]
     seen = {}

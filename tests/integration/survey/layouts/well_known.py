@@ -5,7 +5,7 @@ from dataclasses import replace
 from tests.integration.survey.layouts.model import Fate, Layout, Upload, one_in
 
 _MATTERMOST = "2026{month}01/teams/noteam/channels/{owner:bare|..26}/users/{owner:bare|..26}/{key:..26}"
-_ZULIP = "2/{sha1:..2}/{token}/{stem:slug}.{ext}"
+_ZULIP = "2/{sha1:..2}/{key:..24}/{stem:slug}.{ext}"
 _SYNAPSE = "{token:..2}/{token:2..4}/{token:4..}"
 _PAPERLESS = Upload(
     ["originals/{padded:2..}.{ext}", "archive/{padded:2..}.pdf", "thumbnails/{padded:2..}.webp"],
@@ -20,7 +20,7 @@ _ZULIP_ATTACHMENT = Upload(
     [f"files/{_ZULIP}", f"files/thumbnail/{_ZULIP}/840x560.webp"],
     {
         "*attachment.path_id": _ZULIP,
-        "attachment.file_name": "{name}",
+        "?attachment.file_name": "{name}",
         "message.content": f"[{{name}}](/user_uploads/{_ZULIP})",
     },
 )
@@ -56,7 +56,7 @@ WELL_KNOWN = {
             ["original_images/{suffixed}.{ext}", "images/{suffixed}.2e16d0ba.fill-100x100.{ext}"],
             {"*image.file": "{0}", "image.title": "{stem}", "*rendition.file": "{1}"},
         ),
-        finds=0,
+        finds=90,
     ),
     "Mattermost": Layout(
         Upload(
@@ -69,7 +69,7 @@ WELL_KNOWN = {
                 "*fileinfo.previewpath": "{2}",
             },
         ),
-        finds=0,
+        finds=91,
     ),
     "Immich": Layout(
         Upload(
@@ -85,7 +85,7 @@ WELL_KNOWN = {
                 "*asset_file.path": "/data/{1}",
             },
         ),
-        finds=0,
+        finds=95,
     ),
     "Outline": Layout(
         Upload(
@@ -96,21 +96,21 @@ WELL_KNOWN = {
                 "documents.text": "![](/api/attachments.redirect?id={uuid})",
             },
         ),
-        finds=0,
+        finds=95,
     ),
     "Chatwoot": Layout(
         Upload(
             ["{key:..2}/{key:2..4}/{key}", f"va/ri/variants/{{key}}/{'5d41402a' * 8}"],
             {"*blobs.key": "{key}", "blobs.filename": "{name}"},
         ),
-        finds=0,
+        finds=95,
     ),
     "Odoo": Layout(
         Upload(
             ["filestore/db/{sha1:..2}/{sha1}"],
             {"*attachment.store_fname": "{sha1:..2}/{sha1}", "attachment.sum": "{sha1}", "attachment.name": "{name}"},
         ),
-        finds=0,
+        finds=95,
     ),
     "Payload": Layout(
         Upload(
@@ -121,41 +121,41 @@ WELL_KNOWN = {
                 "*media.sizes_card_filename": "{1:base}",
             },
         ),
-        finds=0,
+        finds=80,
     ),
-    "Paperless": Layout(_PAPERLESS, finds=0),
+    "Paperless": Layout(_PAPERLESS, finds=29),
     "Paperless with a query": Layout(
         _PAPERLESS,
         query="SELECT 'originals/' || filename FROM document"
         " UNION ALL SELECT 'archive/' || archive_filename FROM document"
         " UNION ALL SELECT 'thumbnails/' || substr(CAST(10000000 + id AS text), 2) || '.webp' FROM document",
-        finds=0,
+        finds=95,
     ),
     "Directus": Layout(
         Upload(
             ["{uuid}.{ext}", f"{{uuid}}__{'7abd30a5' * 5}.webp"],
             {"files.id::uuid": "{uuid}", "*files.filename_disk": "{0}", "files.filename_download": "{name}"},
         ),
-        finds=0,
+        finds=47,
     ),
     "Zulip": Layout(
         Upload(["avatars/2/{sha1}.png"], when=one_in(6), fate=Fate.USED),  # a salted hash of the user's id
         _ZULIP_ATTACHMENT,
-        finds=0,
+        finds=53,
     ),
     "NetBox": Layout(
         Upload(  # the index of sorl-thumbnail lies outside the database
             ["devicetype-images/{suffixed}.{ext}", "cache/{sha1:..2}/{sha1:2..4}/{sha1:..32}.jpg"],
             {"*devicetype.front_image": "{0}"},
         ),
-        finds=0,
+        finds=47,
     ),
     "Supabase": Layout(
         Upload(
             ["tenant/pictures/{suffixed}.{ext}/{uuid}"],
             {"objects.bucket_id": "pictures", "objects.name": "{suffixed}.{ext}", "*objects.version": "{uuid}"},
         ),
-        finds=0,
+        finds=95,
     ),
     "Strapi": Layout(
         Upload(
@@ -167,7 +167,7 @@ WELL_KNOWN = {
                 "*files.formats::jsonb": {"thumbnail": {"url": "/{1}"}},
             },
         ),
-        finds=0,
+        finds=95,
     ),
     "Shrine": Layout(
         Upload(
@@ -180,7 +180,7 @@ WELL_KNOWN = {
                 }
             },
         ),
-        finds=0,
+        finds=95,
     ),
     "Discourse": Layout(
         Upload(
@@ -192,40 +192,40 @@ WELL_KNOWN = {
                 "*optimized_images.url": "/uploads/default/{1}",
             },
         ),
-        finds=0,
+        finds=95,
     ),
     "Gitea": Layout(
         Upload(
             ["attachments/{uuid:..1}/{uuid:1..2}/{uuid}", "lfs/{sha256:..2}/{sha256:2..4}/{sha256:4..}"],
             {"*attachment.uuid::uuid": "{uuid}", "attachment.name": "{name}", "*lfs_meta_object.oid": "{sha256}"},
         ),
-        finds=0,
+        finds=95,
     ),
     "Mastodon": Layout(
         replace(_MASTODON, files=[_MASTODON.files[0].replace(".png", ".mp4"), _MASTODON.files[1]], when=one_in(4)),
         _MASTODON,
-        finds=0,
+        finds=73,
     ),
     "Laravel": Layout(
         Upload(
             ["{id}/{stem:slug}.{ext}", "{id}/conversions/{stem:slug}-thumb.jpg"],
             {"media.id::bigint": "{id}", "media.name": "{stem}", "*media.file_name": "{0:base}"},
         ),
-        finds=0,
+        finds=21,
     ),
     "Synapse": Layout(
         Upload(
             [f"local_content/{_SYNAPSE}", f"local_thumbnails/{_SYNAPSE}/32-32-image-png-crop"],
             {"*local_media.media_id": "{token}", "local_media.upload_name": "{name}"},
         ),
-        finds=0,
+        finds=95,
     ),
     "BookStack": Layout(
         Upload(
             [f"uploads/images/gallery/2026-{{month}}/{size}{{suffixed}}.{{ext}}" for size in ("", "thumbs-150-150/")],
             {"images.name": "{name}", "*images.path": "/{0}", "*images.url": "https://wiki.example/{0}"},
         ),
-        finds=0,
+        finds=47,
     ),
     "WordPress": Layout(
         replace(  # a post goes on showing a picture that has left the media library
@@ -235,7 +235,7 @@ WELL_KNOWN = {
             fate=Fate.STILL_NEEDED,
         ),
         _WORDPRESS,
-        finds=0,
+        finds=47,
     ),
     "Paperclip": Layout(
         Upload(
@@ -244,9 +244,9 @@ WELL_KNOWN = {
         ),
         finds=0,
     ),
-    "CarrierWave": Layout(_CARRIERWAVE, finds=0),
+    "CarrierWave": Layout(_CARRIERWAVE, finds=21),
     "CarrierWave with a query": Layout(
-        _CARRIERWAVE, query="SELECT 'uploads/user/avatar/' || id || '/*' FROM users", finds=0
+        _CARRIERWAVE, query="SELECT 'uploads/user/avatar/' || id || '/*' FROM users", finds=74
     ),
     "MediaWiki": Layout(
         Upload(
@@ -262,19 +262,23 @@ WELL_KNOWN = {
                 "text.old_text::bytea": "See [[File:{counted}.{ext}|thumb]].",
             },
         ),
-        finds=0,
+        finds=66,
     ),
     "Nextcloud": Layout(
         Upload(  # the path lacks its user, so that several users have the same one
             ["user{owner:..4}/files/Photos/{name}", "appdata_oc/preview/{sha1:..1}/{sha1:1..2}/{id}/256-256-crop.jpg"],
-            {"oc_filecache.id::bigint": "{id}", "*oc_filecache.path": "files/Photos/{name}", "oc_filecache.name": "{name}"},
+            {
+                "oc_filecache.id::bigint": "{id}",
+                "*oc_filecache.path": "files/Photos/{name}",
+                "oc_filecache.name": "{name}",
+            },
         ),
-        finds=0,
+        finds=31,
     ),
     "Nextcloud in a bucket": Layout(
         Upload(["urn:oid:{id}"], {"oc_filecache.id::bigint": "{id}", "oc_filecache.path": "files/Photos/{name}"}),
         query="SELECT 'urn:oid:' || id FROM oc_filecache",
-        finds=0,
+        finds=95,
     ),
     "Ghost": Layout(
         replace(
@@ -283,29 +287,29 @@ WELL_KNOWN = {
             when=one_in(2),
         ),
         _GHOST,
-        finds=0,
+        finds=47,
     ),
     "Drupal": Layout(
         Upload(
             [f"{style}2026-{{month}}/{{counted}}.{{ext}}" for style in ("", "styles/thumbnail/public/")],
             {
                 "file_managed.uuid": "{uuid}",
-                "file_managed.filename": "{name}",
+                "?file_managed.filename": "{name}",
                 "*file_managed.uri": "public://{0}",
             },
         ),
-        finds=0,
+        finds=49,
     ),
     "Moodle": Layout(
         Upload(  # many rows share a file with the same content
             ["filedir/{owner:..2}/{owner:2..4}/{owner:bare}"], {"*mdl_files.contenthash": "{0:base}"}, when=one_in(3)
         ),
         _MOODLE,
-        finds=0,
+        finds=95,
     ),
     "Keystone": Layout(
         Upload(["images/{token:..22}.{ext}"], {"*post.image_id": "{token:..22}", "post.image_extension": "{ext}"}),
-        finds=0,
+        finds=95,
     ),
     "PocketBase": Layout(
         Upload(
@@ -316,7 +320,7 @@ WELL_KNOWN = {
             ],
             {"*posts.id": "{key:..15}", "*posts.documents": ["{0:base}"], "collections.id": "pbc_1125843985"},
         ),
-        finds=0,
+        finds=95,
     ),
     "Redmine": Layout(
         Upload(
@@ -328,7 +332,7 @@ WELL_KNOWN = {
                 "attachments.digest": "{sha256}",
             },
         ),
-        finds=0,
+        finds=47,
     ),
     "GitLab": Layout(
         Upload(
@@ -339,6 +343,6 @@ WELL_KNOWN = {
                 "notes.note": "![{stem}](/uploads/{sha1:..32}/{0:base})",
             },
         ),
-        finds=0,
+        finds=95,
     ),
 }
