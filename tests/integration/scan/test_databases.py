@@ -161,7 +161,7 @@ def test_terminal_shows_progress_and_no_client_is_imported():
     shown = b""
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=its_end, env=os.environ | {"TERM": "xterm"}) as process:
         os.close(its_end)
-        with open(terminal, "rb", buffering=0) as screen, suppress(OSError):  # the end of a terminal is an error
+        with os.fdopen(terminal, "rb", buffering=0) as screen, suppress(OSError):  # the end of a terminal is an error
             while piece := screen.read(4_096):
                 shown += piece
         modules = process.stdout.read().decode().split()
