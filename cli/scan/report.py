@@ -28,7 +28,7 @@ LIST_COLUMNS = (
 
 def build_report_fields(inventory: Inventory) -> dict[str, object]:
     """Return the fields of the scan's report, as they appear in the JSON output."""
-    totals = {each: Tally() for each in CLASSES}
+    totals: dict[ThingClass, Tally] = {each: Tally() for each in CLASSES}
     for thing in inventory.things.values():
         totals[thing.kind].add(thing.name, thing.size)
     return {

@@ -111,7 +111,7 @@ class _Scan:
         scan = DatabaseScan(request, store.place, open_databases(request, self._stack))
         run_with_client(invocation, comparison.add_host_to_template)
         files = scan.list_files()
-        rows = chain(merging.list_rows(files, scan.name_start, store.fields), store.place.skipped)
+        rows = merging.list_rows(files, store.place.skipped, scan.name_start, store.fields)
         with show_count("asking the cluster") as advance:
             run_with_client(invocation, partial(comparison.read_store, rows, advance=advance))
         findings = scan.read_databases(files, self._young_after_s)
@@ -128,9 +128,9 @@ class _Scan:
         fields |= report.build_fields_of_references(inventory) | self._build_fields_of_warnings(doubts, trials)
         print_report(invocation.output, fields, request.older_than_ms)
         self._print_notes(comparison, trials, doubts, has_references=True)
-        if request.declare:
-            scan.write_declaration(findings)
         self._write_import_file(comparison, doubts)
+        if request.declare:  # last, so that a scan which a guard has stopped can be repeated
+            scan.write_declaration(findings)
 
     # -- reading ---------------------------------------------------------------------------------------------------
 

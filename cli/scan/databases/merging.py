@@ -5,11 +5,12 @@ file is written. So a file stays if either of the two needs it.
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.scan.databases.findings import FileClass, Findings, Source
 from garbagetruck.cli.scan.inventory import Inventory, ThingClass
+from garbagetruck.survey.places.interface import Skipped
 from garbagetruck.survey.rules.files import Files
 
 LIST = Source("(a list)")
@@ -26,11 +27,14 @@ _CLASSES = frozendict(
 )
 
 
-def list_rows(files: Files, name_start: str, fields: Mapping[str, str]) -> Iterator[Row]:
-    """Yield the listed files in the form in which a `Comparison` takes them."""
+def list_rows(
+    files: Files, skipped: Iterable[Skipped], name_start: str, fields: Mapping[str, str]
+) -> Iterator[Row | Skipped]:
+    """Yield a listing in the form in which a `Comparison` takes it."""
     for each in files:
         changed_s = each.changed_s if math.isfinite(each.changed_s) else None
         yield Row(0, name_start + each.path, each.size, changed_s, fields)
+    yield from skipped
 
 
 def mark_needed_things(findings: Findings, inventory: Inventory) -> None:

@@ -129,7 +129,8 @@ def _add_up_rest(rows: Sequence[_Row], share: int) -> Sequence[_Row]:
     tally = Tally()
     for each in rest:
         tally.absorb(each.tally)
-    return [*rows[: share - 1], _Row(f"({len(rest):,} more)", "see -o wide", tally)]
+    title = f"({len(rest):,} more)" if share > 1 else "(several)"
+    return [*rows[: share - 1], _Row(title, "see -o wide", tally)]
 
 
 def _format_sections(sections: Sequence[_Section], width: int | None) -> Iterator[str]:

@@ -83,7 +83,7 @@ def test_only_the_unexplained_object_of_s3_is_deleted(site, tmp_path, monkeypatc
             s3.create_bucket(Bucket="media")
             for key in KEYS:
                 s3.put_object(Bucket="media", Key=key, Body=b"x")
-            options = {"endpoint_url": server.url, "credentials": CREDENTIALS}
+            options = {"endpoint_url": server.url, "credentials": CREDENTIALS, "fence": "none"}
             site.cluster.handle("blobs", kind="s3", buckets={"media": ["up/"]}, **options)
             scan_and_import(site, "s3://media/up", "blobs,bucket=media:key={key}")
             left = {each["Key"] for each in s3.list_objects_v2(Bucket="media")["Contents"]}
