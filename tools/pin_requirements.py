@@ -7,6 +7,8 @@ together, so that one environment can hold them all. A file leaves out what an e
 
 The tools of `make deploy-check` are resolved apart, so that they cannot hold back a library of the product or of its
 tests. They run with that library's pin, even if they ask for an older version.
+
+The applications that long tests survey have an environment of their own, so their file is complete.
 """
 
 import json
@@ -19,6 +21,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 RESOLVED_APART = "tests/deploy/requirements.txt"
+OWN_ENVIRONMENT = "tests/applications/requirements.txt"
+HEADER = "# Written by tools/pin_requirements.py from pyproject.toml: do not edit.\n"
 MARKERS = {"uvloop": "; sys_platform != 'win32'"}
 """As in pyproject.toml. The pins are resolved for Linux, and hold nothing else that another system lacks."""
 
@@ -36,6 +40,7 @@ def wanted() -> dict[str, list[str]]:
         "tests/requirements.txt": groups["dev"],
         "cli/bench/requirements.txt": bench,
         RESOLVED_APART: groups["deploy"],
+        OWN_ENVIRONMENT: groups["applications"],
     }
 
 
@@ -59,13 +64,13 @@ def lines_of(pins: dict[str, str]) -> str:
 
 def main() -> int:
     files = wanted()
+    (ROOT / OWN_ENVIRONMENT).write_text(HEADER + lines_of(resolve(files.pop(OWN_ENVIRONMENT), {})), encoding="utf-8")
     together = resolve([each for file_name in files if file_name != RESOLVED_APART for each in files[file_name]], {})
     known: dict[str, str] = {}
     for file_name, requirements in files.items():
         pins = resolve(requirements, {} if file_name == RESOLVED_APART else together)
         added = {name: version for name, version in pins.items() if name not in known}
-        header = "# Written by tools/pin_requirements.py from pyproject.toml: do not edit.\n"
-        (ROOT / file_name).write_text(header + lines_of(added), encoding="utf-8")
+        (ROOT / file_name).write_text(HEADER + lines_of(added), encoding="utf-8")
         known |= pins
     return 0
 

@@ -9,7 +9,7 @@ from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
 lazy from garbagetruck.survey.databases.mysql.reader import open_mysql
 lazy from garbagetruck.survey.databases.postgres import open_postgres
-lazy from garbagetruck.survey.databases.sqlite.address import spell_address
+lazy from garbagetruck.survey.databases.sqlite.address import is_visible_file, spell_address
 lazy from garbagetruck.survey.databases.sqlite.reader import open_sqlite
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?:(.*)", re.DOTALL)
@@ -29,6 +29,8 @@ def open_database(dsn: str) -> Database:
         case "mysql" | "mysql2" | "mariadb" | "trilogy":
             with _needing("pymysql", extra="mysql"):
                 return open_mysql(f"mysql:{rest}")
+        case "sqlite" | "sqlite3" if os.name == "nt":
+            raise SurveyError(Failure.SETTINGS, "reading SQLite needs POSIX locks", "run this in a container or in WSL")
         case "sqlite" | "sqlite3":
             return open_sqlite(f"{scheme}:{rest}")
         case _:
@@ -54,7 +56,7 @@ def _explain_unknown_address(dsn: str) -> SurveyError:
     if dsn[0] in "\"' \t\n":
         return SurveyError(Failure.SETTINGS, "the database's address begins with a quote or a space", "leave that out")
     path = dsn.removeprefix("file:")
-    if _PLAIN_PATH.fullmatch(path) or os.path.isfile(path):  # noqa: PTH113  # the text may be no path at all
+    if _PLAIN_PATH.fullmatch(path) or is_visible_file(path):
         remedy = f"for an SQLite file, write {spell_address(path)}"
         return SurveyError(Failure.SETTINGS, f"{dsn} is a path, and not the address of a database", remedy)
     return SurveyError(Failure.SETTINGS, "the address is not that of PostgreSQL, MySQL, MariaDB or SQLite", remedy)

@@ -78,6 +78,7 @@ def running_server(kind="mariadb", options=()):
             common.append("--innodb-log-file-size=16M")
             install = [program("mariadb-install-db"), *common, "--auth-root-authentication-method=normal"]
             install += ["--skip-test-db", "--skip-name-resolve"]
+            install.append("--rpm")  # or else it gives the system's folder of the PAM plug-in to this user
         else:
             common += ["--innodb-redo-log-capacity=16M", "--loose-mysqlx=0"]
             install = [binary, *common, "--initialize-insecure"]

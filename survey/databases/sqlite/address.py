@@ -7,6 +7,7 @@ the address is refused, because the wrong database would make files in use look 
 
 import os
 import re
+import stat
 from pathlib import Path
 from urllib.parse import quote, unquote
 
@@ -35,7 +36,7 @@ def find_file(dsn: str) -> Path:
     is_relative = not slashes or (is_in_dispute and scheme == "sqlite")
     meant, other = (relative, absolute) if is_relative else (absolute, relative)
     _require_file(meant, alternatives=[other, _make_absolute(rest), Path(os.path.expanduser(bare))])  # noqa: PTH111
-    if is_in_dispute and other.is_file() and not other.samefile(meant):
+    if is_in_dispute and is_visible_file(other) and not other.samefile(meant):
         remedy = f"write {spell_address(str(meant))} or {spell_address(str(other))}"
         raise SurveyError(Failure.SETTINGS, f"the address may mean {meant} or {other}, and both exist", remedy)
     return meant
@@ -47,6 +48,11 @@ def spell_address(path: str) -> str:
     return f"sqlite:///{escaped}" if path.startswith("/") else f"sqlite:{escaped}"
 
 
+def is_visible_file(path: Path | str) -> bool:
+    """Return True if this user can see a file there. That is enough for a guess at what the user has meant."""
+    return os.path.isfile(path)  # noqa: PTH113  # the text may be no path at all
+
+
 def _make_absolute(name: str) -> Path:
     """Keep the path's links, which a deployment may point elsewhere later, unless a `..` depends on them."""
     path = Path(name).absolute()
@@ -54,16 +60,15 @@ def _make_absolute(name: str) -> Path:
 
 
 def _require_file(path: Path, alternatives: list[Path]) -> None:
-    if path.is_file():
-        return
     try:
-        path.stat()
+        mode = path.stat().st_mode
     except PermissionError as error:
         remedy = "run as a user who may enter its folders"
         raise SurveyError(Failure.PERMISSION, f"this user may not reach {path}", remedy) from error
     except OSError as error:
         remedy = "write sqlite:relative/app.db or sqlite:////absolute/app.db"
-        if found := next(filter(Path.is_file, alternatives), None):
+        if found := next(filter(is_visible_file, alternatives), None):
             remedy = f"for {found}, write {spell_address(str(found))}"
-        raise SurveyError(Failure.NOT_FOUND, f"there is no file {path}", remedy) from error
-    raise SurveyError(Failure.SETTINGS, f"{path} is not a regular file", "name the database's own file")
+        raise SurveyError(Failure.NOT_FOUND, f"{path} cannot be opened: {error.strerror}", remedy) from error
+    if not stat.S_ISREG(mode):
+        raise SurveyError(Failure.SETTINGS, f"{path} is not a regular file", "name the database's own file")

@@ -21,6 +21,7 @@ from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import BinaryIO
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.survey.errors import Failure, SurveyError
 
 LOCK_WAIT_S = 5.0
@@ -79,7 +80,7 @@ def _try_transaction[T](path: Path, work: Callable[[sqlite3.Connection], T]) -> 
                 _raise_if_about_file(path, error)
                 raise
             finally:
-                if absent and absent.exists():
+                if absent and path_exists(absent):
                     raise _DisturbedError  # a result or an error may come from pages of different times
             return result
 
@@ -130,10 +131,10 @@ def _choose_access(path: Path, header: bytes) -> tuple[str, Path | None]:
         problem = f"{path} is {'not an SQLite database, or it is encrypted' if header else 'empty'}"
         raise SurveyError(Failure.INVALID_ANSWER, problem, "name the application's database")
     log, index = Path(f"{path}-wal"), Path(f"{path}-shm")
-    if not log.exists():
+    if not path_exists(log):
         return ("immutable=1", log) if header[_READ_VERSION] == _WAL_MODE else ("readonly_shm=1", None)
     log.open("rb").close()  # SQLite's error would not say which file is forbidden
-    if not index.exists():
+    if not path_exists(index):
         return "vfs=unix-none", index
     index.open("rb").close()
     return "readonly_shm=1", None

@@ -202,9 +202,9 @@ def test_query_has_the_servers_sql_mode_also_after_a_reading(mysql):
 @pytest.mark.parametrize("other_warnings", [0, 1100])
 def test_query_whose_value_is_too_large_does_not_look_empty(mysql, other_warnings):
     mysql.run("CREATE TABLE t (a TEXT)", "INSERT INTO t VALUES " + "('x'), " * other_warnings + "('20000')")
-    with server_default(mysql.server, "max_allowed_packet", 16_384), opened(mysql.dsn) as database:
-        with failing(Failure.SETTINGS, "not be complete"):
-            list(database.run_query("SELECT REPEAT('a', a + 0) FROM t"))
+    small_packets = server_default(mysql.server, "max_allowed_packet", 16_384)
+    with small_packets, opened(mysql.dsn) as database, failing(Failure.SETTINGS, "not be complete"):
+        list(database.run_query("SELECT REPEAT('a', a + 0) FROM t"))
 
 
 @pytest.mark.parametrize(
