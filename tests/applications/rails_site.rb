@@ -62,7 +62,7 @@ module Actions
       blob = post.picture.blob
       [blob, *blob.variant_records.map { |record| record.image.blob }].reverse_each do |each|
         [each.attachments, each.variant_records].each { |rows| rows.scope.delete_all }
-        each.delete
+        ActiveStorage::Blob.where(id: each.id).delete_all
       end
       post.delete
     end
