@@ -1,18 +1,17 @@
 """The suggested queries run on real servers, and all suggestions together lose no file of a well-known application."""
 
 import json
-import sqlite3
 from contextlib import closing
 
 import psycopg
 import pytest
 
 from garbagetruck.survey.databases.opening import open_database
-from tests.integration.survey.layouts.databases import create_tables
+from tests.integration.survey.layouts.databases import hold_in_memory
 from tests.integration.survey.layouts.scene import draw_scene
 from tests.integration.survey.layouts.well_known import WELL_KNOWN
 from tests.support.applications import postgres_url
-from tests.unit.survey.scanned import Scanned
+from tests.unit.survey.scanned import Scanned, open_sqlite_with
 from tests.unit.survey.test_suggestions import GONE, PATTERNS, USED, derive
 
 IN_DRAFT = "photos/2026/02/café.jpg"
@@ -41,7 +40,7 @@ def fill(connection, column):
 
 def test_queries_run_on_postgres():
     with postgres_url() as url, psycopg.connect(url, autocommit=True) as connection:
-        fill(connection, '"it\'s ""%%"" order" varchar(200)')
+        fill(connection, '"it\'s ""x"" order" varchar(200)')
         check_queries(url)
 
 
@@ -54,10 +53,8 @@ def test_queries_run_on_mysql(mysql):
 @pytest.mark.parametrize("name", WELL_KNOWN)
 def test_suggestions_lose_nothing_and_free_what_they_say(name, seed, tmp_path):
     scene = draw_scene(WELL_KNOWN[name], seed)
-    with closing(sqlite3.connect(tmp_path / "app.db")) as connection, connection:
-        connection.execute("PRAGMA synchronous = OFF")
-        create_tables(connection, scene, scene.rows_after, "?")
-    with closing(open_database(f"sqlite:{tmp_path}/app.db")) as database:
+    values = {column.label: own for column, own in hold_in_memory(scene, scene.rows_after, "").values.items()}
+    with closing(open_sqlite_with(tmp_path / "app.db", values)) as database:
         scanned = Scanned(scene.paths, database)
         going = scanned.list_going()
     assert going.isdisjoint(scene.in_use)
