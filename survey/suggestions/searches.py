@@ -9,10 +9,13 @@ from garbagetruck.survey.first_look import FirstLook
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.evidence import Evidence, list_needles
+from garbagetruck.survey.rules.paths import ID_BYTES_MIN, strip_extension
 from garbagetruck.survey.rules.search import find_mentions
+from garbagetruck.survey.rules.spelling import list_spellings
+from garbagetruck.survey.rules.tables import is_log
 from garbagetruck.survey.suggestions.derived import MENTIONED, Derived
 from garbagetruck.survey.suggestions.logs import list_ignorable_columns
-from garbagetruck.survey.suggestions.shapes import find_shape
+from garbagetruck.survey.suggestions.shapes import find_shape, is_id
 
 NAMED_SAMPLES = 2_000
 
@@ -55,6 +58,27 @@ class Searches:
         )
         return dict(find_mentions(wanted, lambda: self._read(self.others)))
 
+    def find_known_by_id(self, mentions: Sequence[Column | None]) -> set[int]:
+        """Return the files that a first look spares for their id or folder, and that a survey's search would not.
+
+        That leaves out a file whose name, without its extension, is merely the title of another upload.
+        """
+        look = self._look
+        unfound = {
+            file: by
+            for file, by in enumerate(look.mentions)
+            if by and not is_log(by) and (mentions[file] is None or mentions[file] in self.logs)
+        }
+        tables = {each._replace(name="") for each in look.columns}
+        titles = {by for by in unfound.values() if by._replace(name="") in tables}
+        wanted = (
+            (file, list_spellings(stem))
+            for file, by in unfound.items()
+            if by in titles
+            and _may_be_title(stem := strip_extension(look.files.get_raw_path(file).rpartition(b"/")[2]))
+        )
+        return unfound.keys() - {file for file, _ in find_mentions(wanted, lambda: self._read(sorted(titles)))}
+
     def list_logs_with_files(self, spared: Sequence[int]) -> list[Column]:
         """Return a column of each log that mentions one of these files, or a named file that it would spare later."""
         look = self._look
@@ -79,6 +103,10 @@ class Searches:
     def _read(self, columns: Iterable[Column]) -> Iterator[Text]:
         for title, own in groupby(columns, lambda each: each.database):
             yield from self._databases[title].read(list(own))
+
+
+def _may_be_title(stem: bytes) -> bool:
+    return len(stem) >= ID_BYTES_MIN and not is_id(stem)
 
 
 def _find_shape_of(path: bytes) -> bytes:

@@ -4,6 +4,7 @@ from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
+from itertools import chain
 
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.first_look import FirstLook
@@ -11,7 +12,7 @@ from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.evidence import may_go_unnamed
 from garbagetruck.survey.rules.paths import is_distinct
-from garbagetruck.survey.suggestions.derived import MENTIONED, UNKNOWN, Derived, find_derived
+from garbagetruck.survey.suggestions.derived import UNKNOWN, Derived, find_derived
 from garbagetruck.survey.suggestions.folders import Standing, choose_folders
 from garbagetruck.survey.suggestions.logs import write_pattern
 from garbagetruck.survey.suggestions.queries import CheckedQuery, build_query
@@ -37,7 +38,7 @@ def suggest(look: FirstLook, databases: Sequence[Database], young_after_s: float
     for query in queries.values():
         is_held = bytes(held or bool(matched) for held, matched in zip(is_held, query.matched, strict=True))
     outlook = _Outlook(look, derived, is_held, searches.find_mentions(), searches.logs)
-    folders = choose_folders(look.files, outlook.list_standings(in_drafts))
+    folders = choose_folders(look.files, outlook.list_standings(in_drafts, searches.find_known_by_id(outlook.mentions)))
     is_freed = bytes(
         outlook.is_loose(file) and changed_s <= young_after_s and may_go_unnamed(look.files.get_path(file), folders)
         for file, changed_s in enumerate(look.files.changed_s)
@@ -69,13 +70,14 @@ class _Outlook:
     def list_spared_by_logs(self) -> Iterator[int]:
         return (file for file, by in enumerate(self.mentions) if by and self.is_loose(file))
 
-    def list_standings(self, in_drafts: Collection[int]) -> bytearray:
+    def list_standings(self, in_drafts: Collection[int], known_by_id: Collection[int]) -> bytearray:
+        def is_in_use(file: int) -> bool:
+            return self.look.is_named(file) or file in in_drafts or file in known_by_id
+
         standings = bytearray(map(self._find_standing, range(len(self.is_held))))
-        for file in filter(self.is_loose, self.derived.list_needed()):
-            original = self.derived.originals[file]
-            # A first look may know an original by its id alone, which is no chance, and which no search confirms.
-            if self.look.is_named(original) or original in in_drafts or not self._is_mentioned(original):
-                standings[file] = Standing.ENDANGERED
+        derived_in_use = (file for file in self.derived.list_needed() if is_in_use(self.derived.originals[file]))
+        for file in filter(self.is_loose, chain(known_by_id, derived_in_use)):
+            standings[file] = Standing.ENDANGERED
         return standings
 
     def describe_query(self, query: CheckedQuery) -> Query:
@@ -130,6 +132,4 @@ class _Outlook:
         state = self.derived.states[file]
         if self.is_held[file]:
             return Standing.FITTED if self._may_fit_by_chance(file) else Standing.NAMED
-        if state == MENTIONED and self.is_loose(file):
-            return Standing.ENDANGERED
         return Standing.UNKNOWN if state == UNKNOWN and not self.derived.is_likely[file] else Standing.ACCOUNTED

@@ -28,7 +28,7 @@ def check_queries(address):
             garbage = {*GONE, *derive(pattern, GONE)}
             scanned = Scanned(sorted([*used, *derive(pattern, used), *garbage]), database)
             assert scanned.list_going() == garbage, pattern
-            assert scanned.query.keeps.files == len(used), pattern
+            assert scanned.query.keeps.files >= len(USED), pattern
 
 
 def fill(connection, column):

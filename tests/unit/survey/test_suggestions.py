@@ -78,7 +78,7 @@ def test_variants_of_one_size_are_not_derived_from_each_other(scan):
 # -- query -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("pattern", [*PATTERNS, "cache/small/{month}/{name}"])
+@pytest.mark.parametrize("pattern", [*PATTERNS, "cache/small/{month}/{name}", "cache/small/{path}"])
 @pytest.mark.parametrize("start", ["", "https://example.org/media/"])
 def test_query_keeps_derived_files_and_frees_the_others(scan, pattern, start):
     garbage = {*GONE, *derive(pattern, GONE)}
@@ -217,6 +217,12 @@ def test_no_folder_is_suggested_whose_files_only_an_undeclared_column_holds(scan
         [*used, "videos/200/part.ts", "videos/201/gone.mp4"], {"films.path": used, "jobs.folder": ["videos/200"]}
     )
     assert scanned.unnamed is None
+
+
+def test_file_that_is_named_like_a_title_blocks_no_folder(scan):
+    gone = ["photos/2026/01/minutes_of_the_board.jpg", "photos/2026/01/minutes_of_the_board.jpg.webp"]
+    values = {"photos.path": USED, "photos.title": ["Minutes of the board"]}
+    assert scan([*USED, *derive("{path}.webp", USED), *gone], values).list_going() == set(gone)
 
 
 def test_folder_named_like_the_whole_place_is_only_that_folder(scan):
