@@ -42,8 +42,8 @@ def choose_columns(files: Files, found: Mapping[Column, Names]) -> list[Column]:
     if not naming:
         return []
     # Few combinations of a group and claims occur, so the files are counted by those first.
-    groups = (find_group(path.decode(errors="surrogateescape")) for path in files.convert_paths(bytes))
-    are_nested = (b"/" in path for path in files.convert_paths(bytes))
+    groups = (find_group(path.decode(errors="surrogateescape")) for path in files.list_raw_paths())
+    are_nested = (b"/" in path for path in files.list_raw_paths())
     combinations = Counter(zip(groups, are_nested, zip(*naming.values(), strict=True), strict=True))
     sizes: Counter[str] = Counter()
     best: Counter[tuple[str, Column]] = Counter()

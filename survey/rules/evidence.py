@@ -97,4 +97,6 @@ def list_needles(path: bytes, evidence: Evidence | None) -> set[bytes]:
     else:  # the claim counts the segments of the folded path, to which `%2F` or a backslash may have added some
         folded = fold_path(path)[1:]
         named = claims.take_claimed_part(path if folded.count(b"/") == path.count(b"/") else folded, evidence.claim)
-    return list_spellings(named) | (list_spellings(name) if has_distinct_name else set())
+    if not has_distinct_name:
+        return list_spellings(named)
+    return list_spellings(name) if named.endswith(name) else list_spellings(name) | list_spellings(named)

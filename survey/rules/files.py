@@ -2,7 +2,7 @@
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator
-from itertools import accumulate, batched
+from itertools import accumulate, batched, chain
 
 import msgspec
 
@@ -58,15 +58,15 @@ class Files:
     def get_raw_path(self, number: int) -> bytes:
         return bytes(self._paths[self._starts[number] : self._starts[number + 1] - 1])
 
-    def has_path(self, number: int, path: bytes) -> bool:
-        return self._paths[self._starts[number] : self._starts[number + 1] - 1] == path
+    def list_raw_paths(self, convert: Callable[[bytes], bytes] = bytes) -> Iterator[bytes]:
+        """Yield each path, or what `convert` makes of it. That gets many at once, joined by NULs, which is quicker."""
+        return chain.from_iterable(self._convert_batches(convert))
 
-    def convert_paths(self, convert: Callable[[bytes], bytes]) -> Iterator[bytes]:
-        """Yield what `convert` makes of each path. It gets many at once, joined by NULs, which is much quicker."""
+    def _convert_batches(self, convert: Callable[[bytes], bytes]) -> Iterator[list[bytes]]:
         for first in range(0, len(self), BATCH_FILES):
             numbers = range(first, min(first + BATCH_FILES, len(self)))
             end = self._starts[numbers.stop]
             converted = convert(bytes(self._paths[self._starts[first] : end - 1])).split(b"\0")
             if len(converted) != len(numbers):  # an object's key has a NUL
                 converted = [convert(self.get_raw_path(each)) for each in numbers]
-            yield from converted
+            yield converted

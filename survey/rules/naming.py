@@ -83,10 +83,10 @@ class _Collector:
         exact, others = self._exact_paths.split_off(values)
         if exact:
             names.values += len(exact)
-            names.example = names.example or (self._files.get_path(exact[0][0]), exact[0][0])
-            claimed = self._exact[column]
-            for file, claim in exact:
-                claimed[file] = claim
+            names.example = names.example or (self._files.get_path(exact[0]), exact[0])
+            claimed, own_claims = self._exact[column], self._exact_paths.own_claims
+            for file in exact:
+                claimed[file] = own_claims[file]
         for value, rows in Counter(others).items():
             self._read_value(names, value, rows)
 

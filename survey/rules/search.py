@@ -1,13 +1,13 @@
 """Searches text for many names at once, in time that grows with the text and not with the names.
 
 A *needle* is a squeezed spelling of a name. An automaton of whole needles would be large and slow, so it has only an
-*anchor* of each, which is a few bytes that no other needle has as its anchor. Where an anchor occurs, the needle is
-compared. An anchor that turns out to be common in the text gives way to its whole needle.
+*anchor* of each, which is a few of its bytes. Where an anchor occurs, the needle is compared. An anchor that turns out
+to be common in the text gives way to another one, and in the end to the whole needle.
 """
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator
-from itertools import compress
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from ahocorasick_rs import BytesAhoCorasick, Implementation
 
@@ -21,7 +21,13 @@ TABLE_BYTES_MAX = 200_000
 """The most bytes of anchors for the fastest kind of automaton, which takes up to a kilobyte for each of them."""
 WINDOW_BYTES = 1 << 17
 """How much text the automaton gets at once, which bounds the list of its matches."""
-MISSES_MIN = 10_000
+SHARES_MAX = 4
+"""The most needles that have the same anchor."""
+MISSES_MAX = 10
+"""An anchor is common if it has occurred more often than this without its needle."""
+PATIENCE_MIN = 10_000
+
+_IS_DIGIT = bytes(bytes([each]).isdigit() for each in range(256))
 
 
 def find_mentions(
@@ -61,8 +67,11 @@ class Search:
     def __init__(self, needles: Iterable[bytes]) -> None:
         self._needles = list(needles)
         self._dropped: set[bytes] = set()
-        self._is_common = bytearray(len(self._needles))
-        """For each needle, 1 if its anchor has occurred without it."""
+        self._common: set[bytes] = set()
+        """The anchors that have often occurred without their needles."""
+        self._anchors: list[bytes] = []
+        self._misses: Counter[int] = Counter()
+        """How often each needle's anchor has occurred in vain, by the needle's number."""
         self._build_automaton()
 
     def drop(self, needle: bytes) -> None:
@@ -81,40 +90,52 @@ class Search:
                 if position >= 0 and text.startswith(needle, position) and needle not in self._dropped:
                     yield needle, position
                 else:
-                    self._is_common[number] = 1
-                    self._misses += 1
-            if self._misses > MISSES_MIN + 10 * len(self._needles):  # they have cost about as much as building does
+                    self._misses[number] += 1
+                    self._patience -= 1
+            if self._patience < 0:
                 self._build_automaton()
 
     def _build_automaton(self) -> None:
         self._automaton: BytesAhoCorasick | None = None
-        is_wanted = [each not in self._dropped for each in self._needles]
-        self._is_common = bytearray(compress(self._is_common, is_wanted))
-        self._needles = list(compress(self._needles, is_wanted))
+        self._common.update(self._anchors[number] for number, misses in self._misses.items() if misses > MISSES_MAX)
+        self._misses.clear()
+        self._needles = [each for each in self._needles if each not in self._dropped]
         self._dropped.clear()
-        self._misses = 0
+        self._patience = PATIENCE_MIN + 2 * MISSES_MAX * len(self._needles)
+        """The number of further misses that cost about as much as building again does."""
+        self._anchors = []
         self._offsets = array("I")
-        anchors: list[bytes] = []
-        taken: set[bytes] = set()
-        for needle, is_common in zip(self._needles, self._is_common, strict=True):
-            offset, anchor = (0, needle) if is_common else _choose_anchor(needle, taken)
+        shares: dict[bytes, int] = {}
+        for needle in self._needles:
+            offset, anchor = self._choose_anchor(needle, shares)
             self._offsets.append(offset)
-            anchors.append(anchor)
-            taken.add(anchor)
-        taken.clear()
-        self._anchor_bytes_max = max(map(len, anchors), default=0)
-        if anchors:
-            is_small = sum(map(len, anchors)) <= TABLE_BYTES_MAX
+            self._anchors.append(anchor)
+            shares[anchor] = shares.get(anchor, 0) + 1
+        shares.clear()
+        self._anchor_bytes_max = max(map(len, self._anchors), default=0)
+        if self._anchors:
+            is_small = sum(map(len, self._anchors)) <= TABLE_BYTES_MAX
             kind = Implementation.DFA if is_small else Implementation.ContiguousNFA
-            self._automaton = BytesAhoCorasick(anchors, implementation=kind)
+            self._automaton = BytesAhoCorasick(self._anchors, implementation=kind)
+
+    def _choose_anchor(self, needle: bytes, shares: Mapping[bytes, int]) -> tuple[int, bytes]:
+        """Return a part of the needle that is neither common nor crowded, or else all of it, and where that begins."""
+        for offset in _list_offsets(needle):
+            anchor = needle[offset : offset + ANCHOR_BYTES]
+            if shares.get(anchor, 0) < SHARES_MAX and anchor not in self._common:
+                return offset, anchor
+        return 0, needle
 
 
-def _choose_anchor(needle: bytes, taken: set[bytes]) -> tuple[int, bytes]:
-    """Return a part of the needle that is not taken, or else all of it, and where that begins.
+def _list_offsets(needle: bytes) -> Iterator[int]:
+    """Yield where an anchor may begin, the best first.
 
-    Names tend to begin alike, so the parts are tried from the end.
+    Names tend to begin alike, so later parts are better. And the automaton passes quickly over words if no anchor begins
+    with a letter.
     """
-    for offset in range(len(needle) - ANCHOR_BYTES, -1, -ANCHOR_BYTES // 2):
-        if (anchor := needle[offset : offset + ANCHOR_BYTES]) not in taken:
-            return offset, anchor
-    return 0, needle
+    last = len(needle) - ANCHOR_BYTES
+    digits = needle.translate(_IS_DIGIT)
+    offset = last + 1
+    while offset > 0 and (offset := digits.rfind(1, 0, offset)) >= 0:
+        yield offset
+    yield from range(last, -1, -1)

@@ -3,8 +3,7 @@
 Names and text pass through the same functions, so decoding too much does no harm: a file that is called `a%20b.jpg`
 gets the spelling of every reference to it. `list_spellings` covers what cannot be undone without knowing the name.
 
-Each step splits the whole text with one pattern and looks the parts up in a table, so that no Python code runs for an
-escape or a letter that has been seen before.
+Each step splits the whole text, and looks the parts up in a table, so that an escape or a word is decoded only once.
 """
 
 import codecs
@@ -47,9 +46,9 @@ _ONE_BACKSLASH = re.compile(
     ))""",
     re.VERBOSE,
 )
-_NOT_ASCII = re.compile(rb"([\x80-\xff][\x80-\xff]*)")
 _NUMBER = re.compile(rb"[0-9a-fA-F]+")
 _HASH = re.compile(rb"[0-9a-fA-F]{2}[0-9a-fA-F-]{22}")
+_IS_ASCII = bytes(chr(each).isascii() for each in range(256))
 _IS_SPECIAL = bytes(each in b"%&\\" or not chr(each).isascii() for each in range(256))
 
 _TO_LOWER_CASE = bytes(range(256)).lower()
@@ -76,8 +75,6 @@ def fold_letters(text: bytes) -> bytes:
 
 def squeeze(text: bytes) -> bytes:
     """Return the folded text without spaces and punctuation, which every format writes in its own way."""
-    if 1 not in text.translate(_IS_SPECIAL):
-        return strip_punctuation(text)
     return _SQUEEZED_LETTERS.replace_in(strip_punctuation(unescape(text)))
 
 
@@ -129,20 +126,22 @@ def list_spellings(name: bytes) -> set[bytes]:
 
 
 class _Replacements(dict[bytes, bytes]):
-    """What the matches of a pattern turn into. The pattern has one group, which spans it."""
+    """What some parts of a text turn into. `split` returns the text in pieces, of which every second is such a part."""
 
-    def __init__(self, pattern: re.Pattern[bytes], convert: Callable[[bytes], bytes], mark: bytes = b"") -> None:
+    def __init__(
+        self, split: Callable[[bytes], list[bytes]], convert: Callable[[bytes], bytes], mark: bytes = b""
+    ) -> None:
         super().__init__()
-        self._pattern = pattern
+        self._split = split
         self._convert = convert
         self._mark = mark
-        """The sign with which each match begins, or none if the matches are not ASCII."""
+        """The sign with which each part begins, or none if the parts are not ASCII."""
 
     def replace_in(self, text: bytes) -> bytes:
         has_none = self._mark not in text if self._mark else text.isascii()
         if has_none:
             return text
-        parts = self._pattern.split(text)
+        parts = self._split(text)
         parts[1::2] = map(self.__getitem__, parts[1::2])
         return b"".join(parts)
 
@@ -204,6 +203,19 @@ def _encode_character(point: int) -> bytes:
         return b""
 
 
+def _split_off_letters(text: bytes) -> list[bytes]:
+    """Split a text at its runs of bytes that are not ASCII. A regular expression would take three times as long."""
+    is_ascii = text.translate(_IS_ASCII) + b"\1"
+    parts = []
+    end = 0
+    while (start := is_ascii.find(0, end)) >= 0:
+        parts.append(text[end:start])
+        end = is_ascii.find(1, start)
+        parts.append(text[start:end])
+    parts.append(text[end:])
+    return parts
+
+
 def _fold_letters(run: bytes) -> bytes:
     text = run.decode(errors="surrogateescape")
     if not text.isprintable():
@@ -213,14 +225,14 @@ def _fold_letters(run: bytes) -> bytes:
 
 
 _ESCAPES = (
-    _Replacements(_PERCENT, _decode_percent, b"%"),
-    _Replacements(_ENTITY, _decode_entity, b"&"),
-    _Replacements(_BACKSLASH, _decode_backslash, b"\\"),
+    _Replacements(_PERCENT.split, _decode_percent, b"%"),
+    _Replacements(_ENTITY.split, _decode_entity, b"&"),
+    _Replacements(_BACKSLASH.split, _decode_backslash, b"\\"),
 )
 _WEB_ESCAPES = (
     _ESCAPES[0],
-    _Replacements(_LOOSE_ENTITY, lambda escape: html.unescape(escape.decode()).encode(), b"&"),
+    _Replacements(_LOOSE_ENTITY.split, lambda escape: html.unescape(escape.decode()).encode(), b"&"),
 )
-_WORD_ESCAPES = (_Replacements(_ONE_BACKSLASH, _decode_one_backslash, b"\\"), *_WEB_ESCAPES)
-_FOLDED_LETTERS = _Replacements(_NOT_ASCII, _fold_letters)
-_SQUEEZED_LETTERS = _Replacements(_NOT_ASCII, lambda run: strip_punctuation(_fold_letters(run)))
+_WORD_ESCAPES = (_Replacements(_ONE_BACKSLASH.split, _decode_one_backslash, b"\\"), *_WEB_ESCAPES)
+_FOLDED_LETTERS = _Replacements(_split_off_letters, _fold_letters)
+_SQUEEZED_LETTERS = _Replacements(_split_off_letters, lambda run: strip_punctuation(_fold_letters(run)))

@@ -144,11 +144,12 @@ def test_search_finds_exactly_the_needles_in_the_text(seed, monkeypatch):
     """Small limits bring about several readings, windows, and automata that are built again."""
     monkeypatch.setattr(search, "NEEDLES_MAX", 70)
     monkeypatch.setattr(search, "WINDOW_BYTES", 50)
-    monkeypatch.setattr(search, "MISSES_MIN", -650)
+    monkeypatch.setattr(search, "MISSES_MAX", 1)
+    monkeypatch.setattr(search, "PATIENCE_MIN", 0)
     chance = random.Random(seed)
 
     def make_word(length):
-        return bytes(chance.choices(b"ab", k=length))
+        return bytes(chance.choices(b"a1", k=length))
 
     texts = [Text(COLUMN._replace(name=str(each)), make_word(3_000)) for each in range(4)]
     wanted = [(file, {make_word(chance.randrange(1, 20)), make_word(17)}) for file in range(200)]
