@@ -15,11 +15,13 @@ from functools import cached_property
 import msgspec
 
 from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.columns import SEPARATOR
 from garbagetruck.survey.rules.files import Files
-from garbagetruck.survey.rules.index import Index
+from garbagetruck.survey.rules.index import NONE, Index
 from garbagetruck.survey.rules.paths import (
     DEPTH_MAX,
     ID_BYTES_MIN,
+    fold_joined_paths,
     fold_path,
     fold_paths,
     has_extension,
@@ -57,6 +59,23 @@ class Matcher:
         """The files of such a crowd, by the tail that has one more segment."""
         self._tail_fits: dict[tuple[bytes, bool], list[Fit]] = {}
         self._id_fits: dict[bytes, list[Fit]] = {}
+
+    def select(self, strings: Sequence[bytes]) -> set[bytes]:
+        """Return the strings that may fit a file or a folder. Most fit nothing, and this is quicker than matching."""
+        if not strings:
+            return set()
+        cut = {each: each[: sign.start()] for each in strings if (sign := _QUERY_OR_FRAGMENT.search(each))}
+        paths = fold_joined_paths(SEPARATOR.join([*strings, *cut.values()])) + SEPARATOR
+        names = [each[each.rfind(b"/") :] for each in paths.replace(b"/" + SEPARATOR, SEPARATOR).split(SEPARATOR)]
+        words = strip_punctuation(paths).split(SEPARATOR)
+        found = map(
+            max,
+            self._index_crowd(b"").find_one_each(names),
+            self._folder_names.find_one_each(names),
+            self._ids.find_one_each(words),
+            strict=True,
+        )
+        return {string for string, file in zip([*strings, *cut], found, strict=False) if file != NONE}
 
     def match(self, string: bytes) -> list[Fit]:
         """Return what a value, or one string of its JSON or array, claims."""
@@ -163,10 +182,16 @@ class Matcher:
     def _folders(self) -> Index:
         return Index.of_pairs(self._list_folders())
 
+    @cached_property
+    def _folder_names(self) -> Index:
+        return Index.of_pairs((take_tail(folder, 1), file) for folder, file in self._list_folders())
+
     def _list_folders(self) -> Iterator[tuple[bytes, int]]:
         """Yield each folder that a row may own, with one of its files."""
         previous = b""
         for file, path in enumerate(fold_paths(self._files)):
+            if previous.startswith(path[: path.rfind(b"/") + 1]):
+                continue
             for folder in list_folders(path):
                 if previous.startswith(folder + b"/"):
                     break

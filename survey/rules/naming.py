@@ -4,6 +4,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain, islice
 
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column, Text
@@ -16,8 +17,6 @@ STRING_BYTES_MAX = 8_192
 SPACES_MAX = 20
 """A longer string, or one with more spaces, is prose. It can name a file only by being exactly its path."""
 SAMPLES_MAX = 5
-IDLE_STRINGS_MAX = 50_000
-IDLE_BYTES_MAX = 64
 
 _JSON_OR_ARRAY = re.compile(rb'\s*+(?:\{.*\}|\[.*\]|".*")\s*+', re.DOTALL)
 _JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"', re.DOTALL)
@@ -75,8 +74,6 @@ class _Collector:
         self._found: dict[Column, Names] = defaultdict(Names)
         self._exact: dict[Column, bytearray] = defaultdict(lambda: bytearray(len(files)))
         """The claims of the values that are exactly a path."""
-        self._idle: set[bytes] = set()
-        """Some short strings that fit nothing. The keys of JSON, for example, come again and again."""
 
     def read(self, column: Column, values: bytes) -> None:
         names = self._found[column]
@@ -87,8 +84,7 @@ class _Collector:
             claimed, own_claims = self._exact[column], self._exact_paths.own_claims
             for file in exact:
                 claimed[file] = own_claims[file]
-        for value, rows in Counter(others).items():
-            self._read_value(names, value, rows)
+        self._read_other_values(names, Counter(others))
 
     def finish(self) -> dict[Column, Names]:
         """Add the exact paths to the claims, after matching in full those that may fit further files."""
@@ -104,42 +100,33 @@ class _Collector:
                 names.claims = bytearray(_take_highest(len(self._files), [claimed, names.claims]))
         return dict(self._found)
 
-    def _read_value(self, names: Names, value: bytes, rows: int) -> None:
-        has_file = self._match(names, value)  # a file's name may begin with a bracket, too
-        if not _JSON_OR_ARRAY.fullmatch(value):
-            self._count_value(names, value, rows, has_file=has_file)
-        elif _KEY.search(value):
-            self._read_object(names, value, rows)
-        else:
-            for quoted, bare in _ELEMENT.findall(value):
-                element = bare if value.startswith(b"{") and bare != b"NULL" else b""  # JSON has no bare strings
-                if element := quoted or element:
-                    self._count_value(names, element, rows, has_file=self._match(names, element))
-
-    def _read_object(self, names: Names, value: bytes, rows: int) -> None:
-        """Match the strings of a JSON object. It has other strings, too, so it lacks its file only if none fits."""
-        strings = _JSON_STRING.findall(value)
-        if [each for each in set(strings) - self._idle if self._match(names, each)]:
-            self._count_value(names, value, rows, has_file=True)
-        elif name := next(filter(has_extension, strings), None):
-            self._count_value(names, name, rows, has_file=False)
+    def _read_other_values(self, names: Names, rows: Counter[bytes]) -> None:
+        """Match the values that are not exactly a path. `rows` has the number of rows with each."""
+        strings_in = {each: _split_value(each) for each in filter(_JSON_OR_ARRAY.fullmatch, rows)}
+        # A whole value is matched even if it looks like JSON, since a file's name may have brackets, too.
+        strings = dict.fromkeys(chain(rows, *strings_in.values()))
+        short = [each for each in strings if len(each) <= STRING_BYTES_MAX and each.count(b" ") <= SPACES_MAX]
+        promising = self._matcher.select(short)
+        fitting = {each for each in short if each in promising and self._match(names, each)}
+        for value, its_strings in strings_in.items():
+            count = rows.pop(value)
+            for each in _list_wanted_files(value, its_strings, fitting):
+                rows[each] += count
+        missing = [each for each in rows if each not in fitting]
+        names.values += rows.total()
+        names.missing += sum(map(rows.__getitem__, missing))
+        for each in missing[: SAMPLES_MAX - len(names.missing_samples)]:
+            names.missing_samples.append(each[:STRING_BYTES_MAX].decode(errors="surrogateescape"))
 
     def _match(self, names: Names, string: bytes) -> bool:
         """Record what a string claims. Return True if it fits a file or a folder."""
-        if not 0 < len(string) <= STRING_BYTES_MAX or string in self._idle or string.count(b" ") > SPACES_MAX:
-            return False
         if fits := self._matcher.match(string):
             for fit in fits:
                 self._record(names, string, fit)
             return True
         if folder := self._matcher.match_folder(string):
             names.folders.add(folder)
-            return True
-        if len(self._idle) == IDLE_STRINGS_MAX:
-            self._idle.clear()
-        if len(string) <= IDLE_BYTES_MAX:
-            self._idle.add(string)
-        return False
+        return bool(folder)
 
     def _record(self, names: Names, string: bytes, fit: Fit) -> None:
         if len(fit.files) > FEW_FILES_MAX:
@@ -153,10 +140,19 @@ class _Collector:
         if names.example is None and claims.is_naming(fit.claim):
             names.example = (string.decode(errors="surrogateescape"), fit.files[0])
 
-    @staticmethod
-    def _count_value(names: Names, value: bytes, rows: int, *, has_file: bool) -> None:
-        names.values += rows
-        if not has_file:
-            names.missing += rows
-            if len(names.missing_samples) < SAMPLES_MAX:
-                names.missing_samples.append(value[:STRING_BYTES_MAX].decode(errors="surrogateescape"))
+
+def _split_value(value: bytes) -> list[bytes]:
+    """Return the strings in a JSON document, or the elements of a PostgreSQL array, without the empty ones."""
+    if value.startswith(b"{") and not _KEY.search(value):
+        return [quoted or bare for quoted, bare in _ELEMENT.findall(value) if quoted or bare not in (b"", b"NULL")]
+    return list(filter(None, _JSON_STRING.findall(value)))
+
+
+def _list_wanted_files(value: bytes, strings: list[bytes], fitting: set[bytes]) -> list[bytes]:
+    """Return the strings of a value that count as the names of files.
+
+    An object has other strings, too, such as the name under which its file was uploaded. So it counts only once.
+    """
+    if not _KEY.search(value):
+        return strings
+    return list(islice(chain(filter(fitting.__contains__, strings), filter(has_extension, strings)), 1))

@@ -30,7 +30,12 @@ def fold_path(path: bytes) -> bytes:
 
 def fold_paths(files: Files) -> Iterator[bytes]:
     """Yield what `fold_path` makes of each file's path."""
-    return files.list_raw_paths(lambda paths: _tidy_slashes(b"/" + fold(paths).replace(b"\0", b"\0/")))
+    return files.list_raw_paths(fold_joined_paths)
+
+
+def fold_joined_paths(paths: bytes) -> bytes:
+    """Fold each of some paths that are joined by NULs."""
+    return _tidy_slashes(b"/" + fold(paths).replace(b"\0", b"\0/"))
 
 
 def _tidy_slashes(folded: bytes) -> bytes:

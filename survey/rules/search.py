@@ -130,8 +130,8 @@ class Search:
 def _list_offsets(needle: bytes) -> Iterator[int]:
     """Yield where an anchor may begin, the best first.
 
-    Names tend to begin alike, so later parts are better. And the automaton passes quickly over words if no anchor begins
-    with a letter.
+    Names tend to begin alike, so later parts are better. And the automaton passes quickly over words if no anchor
+    begins with a letter.
     """
     last = len(needle) - ANCHOR_BYTES
     digits = needle.translate(_IS_DIGIT)
