@@ -23,7 +23,7 @@ LINES_MAX = 20
 """With the notes that follow the report and the shell's prompt, these fill a screen of 24 lines."""
 WIDTH_MIN = 80
 WIDTH_WITHOUT_TERMINAL = 100
-SAMPLES_WIDTH_MIN = 18
+SAMPLES_WIDTH_MIN = 13
 INDENT = "  "
 TITLES = (f"{INDENT}FOLDER", "COUNT", "SIZE", "COLUMN OR TABLE", "SAMPLES")
 MEANINGS = {

@@ -102,6 +102,11 @@ def test_prefix_narrows_the_scan():
     assert fields_of(f"{OLD} --prefix photos/")["unexplained"]["samples"] == ["photos/lost.jpg"]
 
 
+def test_address_may_come_from_its_variable():
+    ran = scan("--folder media -o json", GARBAGETRUCK_SCAN_DATABASE="sqlite:app.db")
+    assert read_classes(ran.stdout) == {"referenced": sorted(PHOTOS)}
+
+
 def test_each_database_counts_once_and_is_told_apart():
     papers = [f"papers/{each}.pdf" for each in ("lease", "invoice", "permit")]
     plant(*papers)

@@ -370,7 +370,7 @@ async def test_outside_a_place_missing_references_come_before_any_other_problem(
     assert said.count("Error") == 1
     assert said.endswith(
         "--import-file: needs references, because things that the cluster does not track may still be in use;"
-        " give --references FILE, or, after --, a command that prints the names in use"
+        " give --database DSN, --references FILE, or, after --, a command that prints the names in use"
     )
 
 
