@@ -140,7 +140,7 @@ MUTANTS = {
         "integration/temporary/test_keep_as.py::test_i1_what_another_claims_stays_where_it_is[use]",
     ),
     "scan-trusts-its-parser": (
-        "cli.scan.mentions.Mentions.find_mention",
+        "survey.lists.mentions.Mentions.find_mention",
         lambda *_: "",
         "integration/scan/test_misread.py::test_unread_column_is_never_imported",
     ),

@@ -30,12 +30,12 @@ from garbagetruck.cli.listings.template import NAME_WORDS, Pattern, Template
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
 from garbagetruck.cli.scan.linked import LinkedThings
-from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.only_places import OnlyPlaces
 from garbagetruck.cli.scan.progress import Advance
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Cleanup, Inspection, Standing, TargetStanding, Truck
+from garbagetruck.survey.lists.mentions import Mentions, needs_separate_search
 from garbagetruck.survey.places.folder import LINK
 from garbagetruck.survey.places.interface import Skipped
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from stat import S_ISDIR, S_ISLNK, S_ISREG
 from typing import NamedTuple
 
+from garbagetruck.base.mounts import read_mounts
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.places.interface import RESERVED_PREFIX, Skipped
 from garbagetruck.survey.places.links import LinkTracer
@@ -27,7 +28,7 @@ OPEN_FOLDERS_MAX = 32
 _AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """How it shows that an entry was deleted or replaced after its folder had listed it."""
-_FAILURES = frozendict({errno.EACCES: Failure.PERMISSION} | dict.fromkeys(_GONE, Failure.NOT_FOUND))
+_CHECK_THE_DISK = "check the disk or the mount, and try again"
 
 
 class _Folder(NamedTuple):
@@ -49,6 +50,8 @@ class FolderPlace:
         """Describes the first path on which `list_linked` was not allowed to follow a link."""
         self._links: list[str] = []
         self._put_off: list[_Folder] = []
+        self._mount_points: set[str] = set()
+        """They come from the mount table, because a bind mount from the same disk has its parent's device."""
 
     def list_files(self) -> Iterator[File]:
         self.skipped = []
@@ -84,6 +87,7 @@ class FolderPlace:
             problem = "this locale does not read the names of files as UTF-8"
             raise SurveyError(Failure.SETTINGS, problem, "set PYTHONUTF8=1")
         self._put_off = []
+        self._mount_points = {each.point.removeprefix(f"{self.real.rstrip('/')}/") for each in read_mounts()}
         try:
             top = os.open(self.real, _AS_FOLDER)
             try:
@@ -94,9 +98,7 @@ class FolderPlace:
             finally:
                 os.close(top)
         except OSError as error:
-            failure = _FAILURES.get(error.errno or 0, Failure.UNREACHABLE)
-            problem = f"cannot list {self.real}: {error.strerror}"
-            raise SurveyError(failure, problem, "name a folder that you may read") from error
+            raise self._explain_unlistable(error) from error
 
     def _walk_folder(self, parent: int, way: str, folder: _Folder, depth: int) -> Iterator[File | Skipped]:
         try:
@@ -132,7 +134,7 @@ class FolderPlace:
                     yield File(path, status.st_size, modified_s, max(modified_s, status.st_ctime, moved_s), version)
                 elif not S_ISDIR(mode):
                     yield Skipped(path, LINK if S_ISLNK(mode) else "a special file")
-                elif status.st_dev != device:
+                elif status.st_dev != device or path in self._mount_points:
                     yield Skipped(f"{path}/", "a mount point")
                 else:
                     was_moved = status.st_ctime > modified_s + STAMPS_APART_S_MAX
@@ -142,10 +144,18 @@ class FolderPlace:
                     else:
                         self._put_off.append(below)
 
+    def _explain_unlistable(self, error: OSError) -> SurveyError:
+        problem = f"cannot list {self.real}: {error.strerror}"
+        if error.errno in _GONE:
+            return SurveyError(Failure.NOT_FOUND, problem, "name a folder that exists")
+        if is_fault(error):
+            return SurveyError(Failure.UNREACHABLE, problem, _CHECK_THE_DISK)
+        return SurveyError(Failure.PERMISSION, problem, "name a folder that you may read")
+
     def _raise_if_fault(self, path: str, error: OSError | None) -> None:
         if error and is_fault(error):
             problem = f"cannot read {path!r} in {self.real}: {error.strerror}"
-            raise SurveyError(Failure.UNREACHABLE, problem, "check the disk or the mount, and try again") from error
+            raise SurveyError(Failure.UNREACHABLE, problem, _CHECK_THE_DISK) from error
 
 
 def is_fault(error: OSError) -> bool:

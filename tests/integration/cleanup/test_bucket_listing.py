@@ -74,6 +74,8 @@ async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
 
     with open_bucket(f"s3://{store.name}/up", endpoint_url=store.url) as bucket:
         found = list(Objects(bucket).rows())
+        assert all(each.etag for each in bucket.list_objects())
+        assert list(bucket.list_files()) == list(bucket.list_files())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
         assert [key for key in asked if bucket.find_object(key)] == there

@@ -91,6 +91,8 @@ def test_lists_current_blobs_over_pages(server, container, monkeypatch, capsys):
 
     with open_bucket(f"az://{name}/up") as bucket:
         found = list(Objects(bucket).rows())
+        assert all(each.etag for each in bucket.list_objects())
+        assert list(bucket.list_files()) == list(bucket.list_files())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
         assert [key for key in asked if bucket.find_object(key)] == there
@@ -122,7 +124,7 @@ def test_takes_the_credentials_of_azures_tools(server, container, monkeypatch, w
 def test_a_target_names_one_key_of_one_container_of_one_account(monkeypatch):
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT", "photos")
     with open_bucket("az://media/up/") as bucket:  # this sends nothing
-        assert bucket.endpoint == "https://photos.blob.core.windows.net"
+        assert bucket.lister.endpoint == "https://photos.blob.core.windows.net"
         assert all(Objects(bucket).is_target_of(key, AZURE.spell_target("photos", "media", key)) for key in ODD)
         others = ("az:/staging/media/up/1", "az:/photos/other/up/1", "s3:/photos/media/up/1", "az:/photos/media/up", "")
         assert not any(Objects(bucket).is_target_of("up/1", target) for target in others)
@@ -207,8 +209,8 @@ async def test_empty_page_is_not_the_end(monkeypatch):
         (200, "<html><body>Sign in</body></html>", "not a container listing"),
         (200, "<EnumerationResults><Containers/><NextMarker/></EnumerationResults>", "not a container listing"),
         (200, listed()[:-30], "not a container listing"),
-        (200, listed().replace("tmp/42", "other/42"), "cannot list at"),
-        (200, listed(marker="again"), "cannot list at"),
+        (200, listed().replace("tmp/42", "other/42"), "do not begin with"),
+        (200, listed(marker="again"), "breaks off"),
         (302, "", "302"),
         (502, "<html>Bad gateway", "try again"),
         (403, "<html><body>Blocked</body></html>", "Storage Blob Data Reader"),

@@ -9,7 +9,7 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from garbagetruck.cli.scan.mentions import Mentions
+from garbagetruck.survey.lists.mentions import Mentions
 
 NAMES = ["up/café au lait.jpg", "up/R&D, 12\" 'x'.jpg", "new/a%20b+é.txt", "写真/猫.png", "Отчёт Ár.pdf", "17"]
 ENCODINGS = {
@@ -67,6 +67,13 @@ def test_any_two_encodings_are_undone(name):
         ("albums/seven/a.jpg", "1,<a href=/albums/seven/>x</a>"),
         ("albums/seven/a.jpg", "1|['albums/seven']"),
         ("trip (2)/a.jpg", "1,Trip (2)"),
+        ("R&D.jpg", "R&ampD.jpg"),
+        ("my album/a.jpg", r"1,my\040album"),
+        ("up/é.jpg", r'"up\\\u00e9.jpg"'),
+        ("é😀.jpg", r"\xc3\xa9\xf0\u0178\u02dc\u20ac.jpg"),
+        ("k\u0131r/a.jpg", "1,k\u0131r"),
+        ("caf\udce9/a.jpg", "1,caf%E9/"),
+        ("a.jpg", "\ud800%20a.jpg"),
         ("up/a.jpg", "1,YS5qcGc="),
         ("up/ü?.jpg", "1,dXAvw7w/LmpwZw=="),
         ("up/ü?.jpg", "https://cdn/fit/dXAvw7w_LmpwZw"),
@@ -129,6 +136,17 @@ def test_common_base_name_needs_its_folder():
     names = [f"jobs/{each}/out.json" for each in range(20)]
     assert mentioned(names, "jobs/99/out.json\nhttps://cdn/7/out.json") == ["jobs/7/out.json"]
     assert mentioned(names, "1,out.json") == names
+
+
+def test_first_mention_gives_the_line():
+    mentions = Mentions()
+    mentions.index_names(["old/a.jpg"], ["new/a.jpg"])
+    mentions.search("list", ["new/a.jpg\n1,new/a.jpg\n2,a.", "jpg\na.jpg"])
+    assert mentions.find_mention("old/a.jpg") == "list, line 3"
+
+
+def test_name_is_found_after_many_lines_that_do_not_count():
+    assert mentioned(["old/a.jpg"], "1,new/a.jpg\n" * 11_000, "2,a.jpg", used=["new/a.jpg"]) == ["old/a.jpg"]
 
 
 def test_name_is_found_across_pieces():
