@@ -11,7 +11,7 @@ import asyncpg
 import psutil
 
 from garbagetruck.cli.bench.postgres import OPTIONS
-from garbagetruck.cli.bench.subject import cpu_time_s, list_pid_and_descendants, run_program
+from garbagetruck.cli.bench.subject import run_program
 from garbagetruck.cli.bench.survey import uploads
 from garbagetruck.cli.bench.survey.content import Author
 from garbagetruck.cli.exits import treat_termination_as_interrupt
@@ -71,8 +71,19 @@ class Server:
 
     def read_cpu_time_s(self) -> float:
         """Return the processor time of all its processes, including those of connections that have ended."""
-        times = psutil.Process(self.pid).cpu_times()
-        return cpu_time_s(list_pid_and_descendants(self.pid)) + times.children_user + times.children_system
+        server = psutil.Process(self.pid)
+        while True:
+            before_s = _add_cpu_times(server)
+            children = server.children()
+            with contextlib.suppress(psutil.NoSuchProcess):
+                children_s = sum(map(_add_cpu_times, children))
+                if _add_cpu_times(server) == before_s:  # otherwise a child may have ended, and count twice or never
+                    return before_s + children_s
+
+
+def _add_cpu_times(process: psutil.Process) -> float:
+    times = process.cpu_times()
+    return times.user + times.system + times.children_user + times.children_system
 
 
 @contextlib.contextmanager

@@ -63,9 +63,9 @@ def list_orphans(files: int) -> range:
 def create_files(folder: Path, files: int) -> None:
     """Create that many empty files. They were modified long ago, because the rival skips young ones."""
     for number in range(files):
-        path = folder / make_path(number)
+        path = f"{folder}/{make_path(number)}"  # a `Path` would take as long as creating the file
         if number % FILES_PER_DAY == 0:
-            path.parent.mkdir(parents=True)
+            Path(path).parent.mkdir(parents=True)
         descriptor = os.open(path, os.O_CREAT | os.O_EXCL, 0o644)
         os.utime(descriptor, (FIRST_DAY.timestamp() + number,) * 2)
         os.close(descriptor)
