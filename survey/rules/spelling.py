@@ -14,6 +14,7 @@ import string
 import sys
 import unicodedata
 from collections.abc import Callable
+from typing import Final
 
 LAYERS_MAX = 16
 """The most layers of escapes that are undone."""
@@ -54,7 +55,7 @@ _IS_SPECIAL = bytes(each in b"%&\\" or not chr(each).isascii() for each in range
 _TO_LOWER_CASE = bytes(range(256)).lower()
 _PUNCTUATION = bytes(each for each in range(1, 128) if chr(each) not in string.ascii_letters + string.digits)
 """Everything in ASCII but letters, digits and the NUL that separates values."""
-_UNICODE_FORMS = ("NFC", "NFD", "NFKC", "NFKD")
+_UNICODE_FORMS: Final = ("NFC", "NFD", "NFKC", "NFKD")
 _SURROGATES = range(0xD800, 0xE000)
 _WINDOWS_1252 = "".join(bytes([each]).decode("cp1252", "ignore") or chr(each) for each in range(256))
 _FROM_LEGACY_BYTES = {first + each: _WINDOWS_1252[each] for first in (0, 0xDC00) for each in range(128, 256)}
