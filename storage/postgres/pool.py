@@ -213,9 +213,9 @@ class Pool:
         if self._required_role in _PRIMARIES:
             conditions["a primary"] = "NOT pg_catalog.pg_is_in_recovery()"
         if database_id:
-            conditions[f"the server of the database {database_id}"] = f"({DATABASE_ID}) = {_quote_literal(database_id)}"
+            conditions[f"the server of the database {database_id}"] = f"({DATABASE_ID}) = {quote_literal(database_id)}"
         if server_id:
-            conditions["the one that answered before"] = f"({SERVER_ID}) = {_quote_literal(server_id)}"
+            conditions["the one that answered before"] = f"({SERVER_ID}) = {quote_literal(server_id)}"
         check = ""
         if conditions:
             check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer"
@@ -418,13 +418,13 @@ def _combine_errors(failures: Mapping[Host, Exception]) -> Exception:
 def _build_set_config_sql(settings: Mapping[str, str], *, local: bool) -> str:
     """Return a statement that applies `settings` to the current transaction if `local`, or else to the session."""
     calls = (
-        f"pg_catalog.set_config({_quote_literal(name)}, {_quote_literal(value)}, {local})"
+        f"pg_catalog.set_config({quote_literal(name)}, {quote_literal(value)}, {local})"
         for name, value in settings.items()
     )
     return f"SELECT {', '.join(calls)}"
 
 
-def _quote_literal(text: str) -> str:
+def quote_literal(text: str) -> str:
     """Quote `text` as a SQL string literal that works regardless of `standard_conforming_strings`."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 

@@ -85,6 +85,11 @@ class Table:
         return self.fields[0].column.table_label
 
     @property
+    def has_positions(self) -> bool:
+        """Whether the table can be read in ranges of pages."""
+        return self.has_pages and self.may_read_positions
+
+    @property
     def sql(self) -> str:
         return f"{quote(self.schema)}.{quote(self.name)}"
 

@@ -3,20 +3,21 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 from typing import Literal
 
 import asyncpg
 
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.survey.databases.postgres import catalog
-from garbagetruck.survey.databases.postgres.query import QUERY_REMEDY, run_query
 from garbagetruck.survey.databases.postgres.background import Background, Outlet
 from garbagetruck.survey.databases.postgres.catalog import Table
 from garbagetruck.survey.databases.postgres.large_objects import LargeObjects
+from garbagetruck.survey.databases.postgres.query import QUERY_REMEDY, run_query
 from garbagetruck.survey.databases.postgres.replica import wait_for_replay
 from garbagetruck.survey.databases.postgres.rights import check_rights
 from garbagetruck.survey.databases.postgres.server import Server, retry_conflicts
-from garbagetruck.survey.databases.postgres.tables import TableChangedError, TableReader
+from garbagetruck.survey.databases.postgres.tables import SMALL_TABLES_MAX, TableChangedError, TableReader, glance
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import Column, Text
 
@@ -75,12 +76,15 @@ class PostgresDatabase:
     async def _read(self, columns: Sequence[Column], outlet: Outlet[Text]) -> None:
         with self._server.explain_errors("the catalog"):
             tables = await self._check_columns(columns)
-        for label in dict.fromkeys(column.table_label for column in columns):
-            with self._server.explain_errors(label, "mend the table, or list it in `ignore`"):
-                if label in tables:
-                    await self._read_table(tables[label], outlet)
-                else:
-                    await self._large_objects.read(outlet)
+        for labels in batched(dict.fromkeys(column.table_label for column in columns), SMALL_TABLES_MAX, strict=False):
+            with self._server.explain_errors(labels[0]):
+                glances = await glance(self._server, [tables[each] for each in labels if each in tables], outlet)
+            for label in labels:
+                with self._server.explain_errors(label, "mend the table, or list it in `ignore`"):
+                    if table := tables.get(label):
+                        await self._read_table(table, outlet, glances.get(table.oid))
+                    else:
+                        await self._large_objects.read(outlet)
 
     async def _check_columns(self, columns: Sequence[Column]) -> dict[str, Table]:
         """Return the tables of these columns by their labels, with only these fields. Raise `SurveyError`."""
@@ -98,8 +102,10 @@ class PostgresDatabase:
         check_rights(self._server, list(tables.values()), lacks_large_objects=lacks_large_objects)
         return tables
 
-    async def _read_table(self, table: Table, outlet: Outlet[Text]) -> None:
+    async def _read_table(self, table: Table, outlet: Outlet[Text], glanced: object) -> None:
         """Read a table, and begin again if it is rewritten. If its rows may have gone to another table, give up."""
+        if glanced and TableReader(self._server, table, outlet).take_glance(glanced):
+            return
         for _ in range(READINGS_MAX):
             before = table
             try:

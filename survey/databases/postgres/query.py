@@ -18,6 +18,8 @@ _VALUE_OVERHEAD_BYTES = 40
 
 async def run_query(server: Server, query: str, outlet: Outlet[bytes]) -> None:
     """Put the values of all columns into the outlet. Raise `SurveyError`, or an error of the driver."""
+    if "\0" in query:
+        raise SurveyError(Failure.SETTINGS, "`query` has a NUL character", QUERY_REMEDY)
     query = query.rstrip("; \t\r\n")
     async with server.transaction() as connection:
         await connection.execute("SAVEPOINT untouched")

@@ -15,7 +15,7 @@ from garbagetruck.survey.databases.postgres.server import FOR_OWN_STATEMENTS, Se
 from garbagetruck.survey.errors import Failure, SurveyError
 
 WAIT_S_MAX = 150.0
-"""This allows for two silences of the default `wal_receiver_timeout`, since an idle primary still writes now and then."""
+"""This allows for two silences of the default `wal_receiver_timeout`, since even an idle primary writes at times."""
 POLL_S = 0.1
 TIMEOUT_MARGIN_S = 1.0
 

@@ -60,7 +60,7 @@ _EXPLANATIONS: tuple[tuple[Any, Failure, str], ...] = (
         Failure.PERMISSION,
         "check the role, and give its password in the address, in PGPASSWORD or in ~/.pgpass",
     ),
-    (asyncpg.InsufficientPrivilegeError, Failure.PERMISSION, "grant that right to the role"),
+    (asyncpg.InsufficientPrivilegeError, Failure.PERMISSION, "grant the role that right, or BYPASSRLS for a policy"),
     (asyncpg.SerializationError, Failure.REFUSED, "turn on hot_standby_feedback at the replica, or name the primary"),
     (_CONFLICTS, Failure.REFUSED, "try again when the migration, or whatever else holds the lock, has ended"),
     (WrongServerError, Failure.UNREACHABLE, "try again, with an address that always leads to the same server"),

@@ -2,6 +2,7 @@
 
 # ruff: noqa: S608  # names are quoted, and everything else is a number or a constant
 
+from garbagetruck.storage.postgres.pool import quote_literal
 from garbagetruck.survey.databases.postgres.catalog import Table, quote
 from garbagetruck.survey.databases.postgres.server import Server
 from garbagetruck.survey.databases.postgres.values import write_aggregate, write_size, write_value
@@ -21,23 +22,24 @@ class Statements:
         self.has_page_ranges = server.version >= 14  # noqa: PLR2004  # which added scans of ranges of `ctid`
         self._source = f"{'ONLY ' if len(table.members) == 1 else ''}{table.sql}"
         self._names = [quote(field.column.name) for field in table.fields]
-        sizes = (write_size(field.form, name) for field, name in zip(table.fields, self._names, strict=True))
+        pairs = zip(table.fields, self._names, strict=True)
+        sizes = (write_size(field.form, name, server.version) for field, name in pairs)
         self._size = f"(0::bigint + {' + '.join(sizes)})"
 
     def write_state(self) -> str:
-        """Return a statement for a `State`, which locks the table. Its parameter is the table's name."""
+        """Return a statement for a `State`, which locks the table."""
         return f"SELECT {self._write_state()}, count(*) FROM {self._source} WHERE false"
 
     def write_pages(self, first: int, end: int) -> str:
-        """Return a statement for the values of the small rows in these pages, the other rows, and a `State`.
+        """Return a statement for one record, with a `State`, the large rows in these pages, and the others' values.
 
-        It has the parameter of `write_state`. Each of the other rows is a text with its member, position and size.
+        A large row is given as a text with its member, position and size.
         """
         is_small = f"size <= {SMALL_ROW_BYTES_MAX}"
         aliases = [f"v{number}" for number in range(len(self._names))]
         values = (f"{each} FILTER (WHERE {is_small})" for each in self._write_aggregates(aliases))
-        return f"""SELECT {self._write_state()},
-            array_agg(concat_ws(' ', member, place, size)) FILTER (WHERE NOT {is_small}), {", ".join(values)}
+        return f"""SELECT ROW({self._write_state()},
+            array_agg(concat_ws(' ', member, place, size)) FILTER (WHERE NOT {is_small}), {", ".join(values)})
             FROM (
                 SELECT tableoid, ctid, {self._size}, {", ".join(self._names)}
                 FROM {self._source} WHERE {self._write_range(first, end)} OFFSET 0
@@ -68,7 +70,8 @@ class Statements:
     def _write_state(self) -> str:
         members = self._table.members
         files = ", ".join(f"coalesce(pg_relation_filenode({each}::oid), 0)" for each in members)
-        is_same = f"$1::text::regclass::oid = {self._table.oid}::oid AND ARRAY[{files}] = {_list(self._table.files)}"
+        named = f"{quote_literal(self._table.sql)}::regclass::oid"
+        is_same = f"{named} = {self._table.oid}::oid AND ARRAY[{files}] = {_list(self._table.files)}"
         if len(members) > 1:
             heirs = [each for each in members if each != self._table.oid]
             is_same += f""" AND {_list(heirs)} = ARRAY(

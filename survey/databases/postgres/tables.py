@@ -11,8 +11,11 @@ Only a rewrite, as by VACUUM FULL, moves rows and keeps their ids. It replaces t
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
+
+import asyncpg
 
 from garbagetruck.survey.databases.postgres.background import Outlet
 from garbagetruck.survey.databases.postgres.catalog import Table
@@ -23,12 +26,15 @@ from garbagetruck.survey.rules.columns import Text
 
 RANGE_PAGES = 512
 """How many pages one transaction reads."""
+SMALL_TABLE_PAGES_MAX = 16
+SMALL_TABLES_MAX = RANGE_PAGES // SMALL_TABLE_PAGES_MAX
+"""How many small tables one transaction reads."""
 MEMBER_PAGES_MIN = 8
 """The least that it reads of each partition, since each costs time to plan."""
 LAST_PASS_RANGE_PAGES = 16_384
 """How many pages the last pass looks at before it releases its lock."""
 GROUP_BYTES = 4 << 20
-"""Rows that are read by their positions are grouped up to this stored size. A single row may be larger."""
+"""Rows that are read by their positions are grouped up to this size. A single row may be larger."""
 CHANGES_MAX = 20_000
 """The most positions of changed rows that are fetched at once."""
 PLAIN_ROW_BYTES_MAX = 16 << 10
@@ -45,10 +51,20 @@ class State(NamedTuple):
 
     pages: list[int]
     """The size of each member, measured after the snapshot was taken."""
-    oldest_running: int
-    """All transactions before this one had ended."""
-    first_unended: int
+    running: set[int]
+    """The transactions before `horizon` that had not ended. A standby tells only the oldest."""
+    horizon: int
     """No transaction from this one on had ended."""
+    lists_all_running: bool
+
+    def find_oldest_ended(self, later: State) -> int:
+        """Return an id that no transaction precedes that has ended between this state and a later one.
+
+        A subtransaction's id is higher than its parent's. Leaving out those that still run keeps one forgotten
+        transaction from making the last pass repeat all rows since its beginning.
+        """
+        ended = self.running - later.running if self.lists_all_running else self.running
+        return min(ended, default=self.horizon)
 
 
 class TableReader:
@@ -60,44 +76,54 @@ class TableReader:
         self._outlet = outlet
         self._statements = Statements(server, table)
 
+    def take_glance(self, record: Any) -> bool:
+        """Take this table's result of `glance`, and return True, if that has seen the whole table."""
+        try:
+            state = self._check_state(record)
+        except TableChangedError:
+            return False
+        large_rows, *aggregates = record[3:]
+        if large_rows or max(state.pages) > SMALL_TABLE_PAGES_MAX:
+            return False
+        self._put_aggregates(aggregates)
+        return True
+
     async def read(self) -> None:
         """Raise `TableChangedError`, or an error of the driver."""
         if not self._table.is_populated:
             return
-        if not (self._table.has_pages and self._table.may_read_positions):
+        if not self._table.has_positions:
             await retry_conflicts(self._read_in_one_transaction)
             return
-        end = _choose_step(RANGE_PAGES, len(self._table.members))
-        begun, has_large_rows = await self._read_pages(0, end)
-        if max(begun.pages) <= end and not has_large_rows:
+        head = _choose_step(RANGE_PAGES, len(self._table.members))
+        begun, has_large_rows = await self._read_pages(0, head)
+        if max(begun.pages) <= head and not has_large_rows:
             return  # one snapshot has seen it all
-        for first, end in _list_ranges(begun.pages, RANGE_PAGES, start=end):  # noqa: B020  # it goes on from there
+        for first, end in _list_ranges(begun.pages, RANGE_PAGES, start=head):
             await self._read_pages(first, end)
-        await retry_conflicts(partial(self._read_changes, begun.oldest_running))
+        await retry_conflicts(partial(self._read_changes, begun))
 
     async def _read_pages(self, first: int, end: int) -> tuple[State, bool]:
         """Read the rows in these pages. Return True if some were so large that they took further transactions."""
-        row = await retry_conflicts(partial(self._fetch, self._statements.write_pages(first, end), self._table.sql))
+        (row,) = await self._fetch(self._statements.write_pages(first, end))
         state = self._check_state(row)
         large_rows, *aggregates = row[3:]
         self._put_aggregates(aggregates)
         for group in _group_rows(large_rows or ()):
-            self._put_aggregates(await retry_conflicts(partial(self._fetch, self._statements.write_rows(), *group)))
+            self._put_aggregates(await self._fetch(self._statements.write_rows(), *group))
         return state, bool(large_rows)
 
     async def _fetch(self, sql: str, *parameters: object) -> Any:
-        await self._outlet.wait_for_room()
-        async with self._server.transaction(FOR_OWN_STATEMENTS) as connection:
-            statement = await connection.prepare(sql, name="")
-            self._outlet.offer()
-            return await statement.fetchrow(*parameters)
+        (row,) = await retry_conflicts(partial(_fetch_rows, self._server, self._outlet, sql, *parameters))
+        return row
 
-    async def _read_changes(self, since: int) -> None:
+    async def _read_changes(self, begun: State) -> None:
         await self._outlet.wait_for_room()
         async with self._server.transaction(FOR_OWN_STATEMENTS, isolation="snapshot") as connection:
             await connection.execute("SAVEPOINT unlocked")
             state = await self._lock(connection)
-            if state.first_unended == since:
+            since = begun.find_oldest_ended(state)
+            if since == state.horizon:
                 return
             has_ranges = self._statements.has_page_ranges
             for first, end in _list_ranges(state.pages, LAST_PASS_RANGE_PAGES) if has_ranges else [(0, 0)]:
@@ -120,23 +146,48 @@ class TableReader:
                     await self._outlet.wait_for_room()
 
     async def _lock(self, connection: Any) -> State:
-        return self._check_state(await connection.fetchrow(self._statements.write_state(), self._table.sql))
+        return self._check_state(await connection.fetchrow(self._statements.write_state()))
 
     def _check_state(self, row: Any) -> State:
         is_same, sizes, snapshot = row[:3]
         if not is_same:
             raise TableChangedError
-        oldest_running, first_unended, _ = snapshot.split(":")
+        oldest, horizon, listed = snapshot.split(":")
+        running = {int(each) for each in (listed or oldest).split(",") if each != horizon}
         pages = [int(size) // self._server.page_bytes for size in sizes.split()]
-        return State(pages, int(oldest_running), int(first_unended))
+        return State(pages, running, int(horizon), lists_all_running=bool(listed))
 
-    def _put_aggregates(self, aggregates: Iterable[bytes | list[bytes] | None]) -> None:
-        self._put(each if isinstance(each, list) else [each] for each in aggregates)
+    def _put_aggregates(self, aggregates: Iterable[bytes | None]) -> None:
+        self._put([each] for each in aggregates)
 
     def _put(self, values_by_field: Iterable[Iterable[bytes | None]]) -> None:
         for field, values in zip(self._table.fields, values_by_field, strict=True):
             joined = join_values(field.form, values, self._server.encoding)
             self._outlet.put(split_into_texts(field.column, joined), len(joined))
+
+
+async def glance(server: Server, tables: Sequence[Table], outlet: Outlet[Text]) -> dict[int, Any]:
+    """Read those of the tables that seem small in one statement, which saves most of their cost.
+
+    Return the results by oid, for `TableReader.take_glance`. There are none if a table is locked or has changed.
+    """
+    parts = [
+        f"SELECT {table.oid}::oid, * FROM ({Statements(server, table).write_pages(0, SMALL_TABLE_PAGES_MAX)}) AS part"  # noqa: S608
+        for table in tables
+        if table.has_positions and len(table.members) == 1 and table.pages <= SMALL_TABLE_PAGES_MAX
+    ]
+    if len(parts) > 1:
+        with suppress(asyncpg.PostgresError):  # it comes again when the table that causes it is read by itself
+            return dict(await _fetch_rows(server, outlet, " UNION ALL ".join(parts)))
+    return {}
+
+
+async def _fetch_rows(server: Server, outlet: Outlet[Text], sql: str, *parameters: object) -> Any:
+    await outlet.wait_for_room()
+    async with server.transaction(FOR_OWN_STATEMENTS) as connection:
+        statement = await connection.prepare(sql, name="")
+        outlet.offer()
+        return await statement.fetch(*parameters)
 
 
 def _choose_step(pages: int, members: int) -> int:

@@ -2,12 +2,15 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.rules.columns import SEPARATOR, Column, Text, spell_binary
 
 _FIRST_USER_OID = 16_384
+_COMPRESSED_BYTES_MIN = 2_000
+_COMPRESSION_RATIO = 8
+"""A guess, since only strings tell their size. The true ratio is below 256, which bounds the error."""
 _CATEGORIES_WITHOUT_TEXT = frozenset("BDGINTV")
 """Booleans, dates, geometry, network addresses, numbers, intervals and bits."""
 _TYPES_WITHOUT_TEXT = frozenset(
@@ -37,6 +40,10 @@ class Form(Enum):
     """As JSON, because the rules would not find the strings in what the type prints."""
     BINARY = auto()
     BINARY_ARRAY = auto()
+
+
+_BINARY_FORMS = (Form.BINARY, Form.BINARY_ARRAY)
+_LENGTH_BYTES = 4
 
 
 def choose_form(types: Mapping[int, Type], oid: int) -> Form | None:
@@ -75,28 +82,34 @@ def _strip_domains(types: Mapping[int, Type], oid: int) -> Type:
     return types[oid]
 
 
-def write_size(form: Form, value: str) -> str:
+def write_size(form: Form, value: str, version: int) -> str:
     """Return SQL for about the size of a value, which does not fetch the value if it is stored out of line."""
     if form in (Form.STRING, Form.BINARY):
         return f"coalesce(octet_length({value}), 0)"
-    return f"coalesce(pg_column_size({value}), 0)"
+    stored = f"coalesce(pg_column_size({value}), 0)::bigint"
+    if version < 14:  # noqa: PLR2004  # which added `pg_column_compression`
+        return stored
+    unpacked = f"{stored} * {_COMPRESSION_RATIO} + {_COMPRESSED_BYTES_MIN}"
+    return f"CASE WHEN pg_column_compression({value}) IS NULL THEN {stored} ELSE {unpacked} END"
 
 
 def write_value(form: Form, value: str, encoding: str) -> str:
-    """Return SQL for one value, of the type `bytea`."""
+    """Return SQL for one value, of the type `bytea`. Binary values may contain NULs, so each follows its length."""
     if form is Form.BINARY:
-        return f"{value}::bytea"
+        return _write_frame(value)
     if form is Form.BINARY_ARRAY:
-        return f"(SELECT textsend(string_agg(encode(element, 'hex'), ' ')) FROM unnest({value}) AS element)"
+        return f"(SELECT string_agg({_write_frame('element')}, '') FROM unnest({value}) AS element)"  # noqa: S608
     return write_encoded(f"to_json({value})::text" if form is Form.NESTED else f"{value}::text", encoding)
 
 
 def write_aggregate(form: Form, value: str, encoding: str) -> str:
     """Return SQL for the values of many rows. Text is joined at the server, so that a row costs us nothing."""
-    one = write_value(form, value, encoding)
-    if form in (Form.BINARY, Form.BINARY_ARRAY):
-        return f"array_agg({one})"
-    return f"string_agg({one}, E'\\\\000'::bytea)"
+    separator = "" if form in _BINARY_FORMS else r"\\000"
+    return f"string_agg({write_value(form, value, encoding)}, E'{separator}'::bytea)"
+
+
+def _write_frame(value: str) -> str:
+    return f"int4send(octet_length({value})) || {value}::bytea"
 
 
 def write_encoded(text: str, encoding: str) -> str:
@@ -116,14 +129,19 @@ def decode(text: bytes, encoding: str) -> bytes:
     return text
 
 
-def join_values(form: Form, values: Iterable[Any], encoding: str) -> bytes:
-    """Return the results of `write_value` as `Text.values` has them."""
-    values = filter(None, values)
-    if form is Form.BINARY_ARRAY:
-        values = (bytes.fromhex(element) for each in values for element in each.decode().split())
-    elif form is not Form.BINARY:
-        return decode(SEPARATOR.join(values), encoding)
-    return SEPARATOR.join(map(spell_binary, values))
+def join_values(form: Form, values: Iterable[bytes | None], encoding: str) -> bytes:
+    """Return the results of `write_value` or `write_aggregate` as `Text.values` has them."""
+    if form in _BINARY_FORMS:
+        return SEPARATOR.join(map(spell_binary, _split_frames(b"".join(filter(None, values)))))
+    return decode(SEPARATOR.join(filter(None, values)), encoding)
+
+
+def _split_frames(frames: bytes) -> Iterator[bytes]:
+    end = 0
+    while end < len(frames):
+        start = end + _LENGTH_BYTES
+        end = start + int.from_bytes(frames[end:start])
+        yield frames[start:end]
 
 
 def split_into_texts(column: Column, values: bytes) -> Iterator[Text]:

@@ -3,7 +3,8 @@
 import asyncio
 import secrets
 from collections import defaultdict
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 
 import asyncpg
 
@@ -28,6 +29,14 @@ class Session:
 
     def ask(self, sql):
         return self._runner.run(self._connection.fetchval(sql))
+
+    @contextmanager
+    def running(self, sql):
+        """Run a statement during the block, and wait for it at the end."""
+        with ThreadPoolExecutor(1) as executor:
+            done = executor.submit(self.run, f"SET statement_timeout = '60s'; {sql}")
+            yield
+            done.result()
 
     def close(self):
         self._runner.run(self._connection.close())

@@ -165,6 +165,15 @@ def test_large_values_come_whole_and_a_few_at_a_time(rig, monkeypatch, small_ste
     assert values == [bytes([96 + n]) * n * 40_000 for n in range(1, 27)]
 
 
+def test_a_value_that_is_stored_compressed_does_not_count_as_small(rig, binaries, monkeypatch):
+    if binaries.version == 13:
+        pytest.skip("PostgreSQL 13 does not tell whether a value is compressed")
+    monkeypatch.setattr(tables, "GROUP_BYTES", 5_000)
+    rig.run("CREATE TABLE t AS SELECT to_jsonb(repeat('x', 50000)) AS body FROM generate_series(1, 10)")
+    database = rig.open()
+    assert [len(text.values) for text in database.read(database.list_columns())] == [50_002] * 10
+
+
 def test_a_long_column_is_cut_between_its_values(rig):
     rig.run("CREATE TABLE t AS SELECT lpad(n::text, 1000, '0') AS key FROM generate_series(1, 5000) n")
     database = rig.open()
