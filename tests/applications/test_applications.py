@@ -173,6 +173,6 @@ def test_two_surveys_around_deletions_let_only_garbage_go(application, scan):
     assert going
     assert going <= garbage
     assert going_as_suggested <= garbage
-    assert len(going_as_suggested) > len(going)
+    assert len(going_as_suggested) >= 0.9 * len(garbage), garbage - going_as_suggested
     application.do("revert")
     assert set(application.needed) <= application.list_paths() - going - going_as_suggested

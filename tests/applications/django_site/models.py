@@ -1,4 +1,4 @@
-"""Photos have thumbnails, contracts have django-simple-history, articles have django-reversion, and receipts nothing."""
+"""Photos have thumbnails, contracts and articles each have a kind of history, and receipts have neither."""
 
 import reversion
 from django.db import models
