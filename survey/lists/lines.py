@@ -49,12 +49,9 @@ def number_lines(pieces: Iterable[str]) -> Iterator[tuple[int, str]]:
 
 def split_cells(normalized: bytes) -> list[bytes]:
     """Return the cells of a line and the values in them, but no bare word or number, which is too common in a list."""
-    cells = CELL.findall(normalized)
-    if (parts := _PART_OF_CELL.findall(normalized)) != cells:
-        cells += parts
     return [
         each.strip(b" '/")
-        for each in cells
+        for each in {*CELL.findall(normalized), *_PART_OF_CELL.findall(normalized)}
         if not ((bare := each.strip(b" '")).isalpha() or (bare.isdigit() and len(bare) <= NUMBER_DIGITS_MAX))
     ]
 

@@ -7,7 +7,7 @@ before it, as when the backslash of a Windows path is read as an escape. So a pa
 import base64
 import re
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 
@@ -47,23 +47,20 @@ def list_readings(text: str) -> list[str]:
     return [first] if first == last else [first, last]
 
 
-def decode_hex_and_base64(text: str) -> Iterator[str]:
-    """Yield the decoded form of each hexadecimal or Base64 string in the text that decodes to a plausible name.
+def decode_hex_and_base64(text: str) -> list[str]:
+    """Return the decoded form of each hexadecimal or Base64 string in the text that decodes to a plausible name.
 
     Base64 is tried only for strings with capital letters. Each part between slashes is also tried on its own, because
     the Base64 string may be one segment of a URL.
     """
+    contents = [bytes.fromhex(each) for each in _HEXADECIMAL.findall(text) if len(each) % 2 == 0]
     for run in _PACKED.findall(text):
-        contents = [bytes.fromhex(each) for each in _HEXADECIMAL.findall(run) if len(each) % 2 == 0]
-        has_capitals = run[1:] != run[1:].lower()
-        base64_candidates = {run, *run.split("/")} if has_capitals else ()
-        for part in base64_candidates:
-            with suppress(ValueError):
-                contents.append(base64.b64decode(f"{part.translate(_TO_STANDARD_BASE64)}=="))
-        for each in contents:
-            plain = each.decode(errors="surrogateescape")
-            if plain.isprintable() and _LIKE_A_NAME.search(plain):
-                yield plain
+        if run[1:] != run[1:].lower():
+            for part in {run, *run.split("/")}:
+                with suppress(ValueError):
+                    contents.append(base64.b64decode(f"{part.translate(_TO_STANDARD_BASE64)}=="))
+    decoded = [each.decode(errors="surrogateescape") for each in contents]
+    return [each for each in decoded if each.isprintable() and _LIKE_A_NAME.search(each)]
 
 
 def normalize(text: str) -> bytes:
@@ -109,22 +106,27 @@ def _separate_letters(run: str) -> str:
 @lru_cache(maxsize=CACHED_MAX)
 def _repair_misread(run: str) -> str:
     for _ in range(LAYERS_MAX):
-        repaired = _repair_once(run)
-        if repaired == run:
-            repaired = _HALF_REPAIRED.sub(lambda letter: _repair_once(letter[0]), run)
-        if repaired == run:
+        if (repaired := _reread_as_utf_8(run) or _repair_stray_bytes(run)) == run:
             break
         run = repaired
     return run
 
 
-def _repair_once(run: str) -> str:
-    """Repair UTF-8 that was decoded with a legacy code page, or undecoded bytes of Windows-1252."""
+def _repair_stray_bytes(run: str) -> str:
+    """Read bytes that are no UTF-8 as Windows-1252. Some of them may have formed a letter by chance."""
+    with suppress(UnicodeError):
+        return run.encode("ascii", "surrogateescape").decode("cp1252")
+    with suppress(UnicodeError):
+        if repaired := _reread_as_utf_8(run.encode(errors="surrogateescape").decode("cp1252")):
+            return repaired
+    return _HALF_REPAIRED.sub(lambda letter: _reread_as_utf_8(letter[0]) or letter[0], run)
+
+
+def _reread_as_utf_8(run: str) -> str:
+    """Repair UTF-8 that was decoded with a legacy code page. Return "" if the run is no such text."""
     for page in CODE_PAGES:
         with suppress(UnicodeError):
             # Windows decodes a code page's undefined bytes to the control characters of Latin-1.
             raw = (each.encode("latin-1" if each < "\xa0" else page, "surrogateescape") for each in run)
             return b"".join(raw).decode()
-    with suppress(UnicodeError):
-        return run.encode("ascii", "surrogateescape").decode("cp1252")
-    return run
+    return ""

@@ -73,6 +73,7 @@ def test_any_two_encodings_are_undone(name):
         ("é😀.jpg", r"\xc3\xa9\xf0\u0178\u02dc\u20ac.jpg"),
         ("k\u0131r/a.jpg", "1,k\u0131r"),
         ("caf\udce9/a.jpg", "1,caf%E9/"),
+        ("\ufb01n.jpg", r"\xd4\xa8\xc5n.jpg"),
         ("a.jpg", "\ud800%20a.jpg"),
         ("up/a.jpg", "1,YS5qcGc="),
         ("up/ü?.jpg", "1,dXAvw7w/LmpwZw=="),
