@@ -36,7 +36,8 @@ SELECT c.oid, nspname, relname, members, files, pages, relispopulated,
     -- These extensions keep rows elsewhere than in the pages of the table.
     is_heap AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname IN ('citus', 'timescaledb')) AS has_pages,
     pg_catalog.has_schema_privilege(n.oid, 'USAGE') AS may_use_schema,
-    pg_catalog.has_column_privilege(c.oid, 'ctid', 'SELECT') AND pg_catalog.has_column_privilege(c.oid, 'xmin', 'SELECT')
+    pg_catalog.has_column_privilege(c.oid, 'ctid', 'SELECT')
+        AND pg_catalog.has_column_privilege(c.oid, 'xmin', 'SELECT')
         AND pg_catalog.has_column_privilege(c.oid, 'tableoid', 'SELECT') AS may_read_positions,
     pg_catalog.row_security_active(c.oid) AS is_filtered
 FROM families JOIN pg_catalog.pg_class c ON c.oid = root JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace

@@ -23,7 +23,7 @@ _MAY_READ_TABLE = "has_table_privilege('pg_largeobject', 'SELECT')"
 _MAY_READ = f"""SELECT {_MAY_READ_TABLE} OR current_setting('lo_compat_privileges')::boolean OR NOT EXISTS (
     SELECT FROM pg_largeobject_metadata WHERE NOT EXISTS (
         SELECT FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner)))
-        WHERE privilege_type = 'SELECT' AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))))"""  # noqa: S608  # constant
+        WHERE privilege_type = 'SELECT' AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))))"""  # noqa: S608
 
 # Both return $4 bytes from offset $3 of the first $2 objects from number $1 on, and whether more may follow.
 _FROM_FUNCTION = """SELECT oid, slice, length(slice) = $4::integer

@@ -45,6 +45,10 @@ class Statements:
                 FROM {self._source} WHERE {self._write_range(first, end)} OFFSET 0
             ) AS found (member, place, size, {", ".join(aliases)})"""
 
+    def write_glance(self, pages: int) -> str:
+        """Return a statement for the table's oid, and the record of `write_pages` for its first pages."""
+        return f"SELECT {self._table.oid}::oid, * FROM ({self.write_pages(0, pages)}) AS part"
+
     def write_rows(self) -> str:
         """Return a statement for the values of some rows, whose member and positions are its parameters."""
         return f"""SELECT {", ".join(self._write_aggregates(self._names))} FROM {self._source}
@@ -85,10 +89,12 @@ class Statements:
             return f"ctid >= '({first},0)' AND ctid < '({end},0)'"
         page_bytes = self._server.page_bytes
         pages = f"SELECT max(pg_relation_size(member)) / {page_bytes} FROM unnest({_list(self._table.members)}) member"
+        slots_max = (page_bytes - _PAGE_HEADER_BYTES) // _ROW_BYTES_MIN
+        # PostgreSQL 13 can only look up single positions, so this lists all that the pages can have.
         return f"""ctid = ANY (ARRAY(
-            SELECT ('(' || page || ',' || slot || ')')::tid
-            FROM generate_series({first}, least({end}, ({pages})) - 1) AS page,
-                generate_series(1, {(page_bytes - _PAGE_HEADER_BYTES) // _ROW_BYTES_MIN}) AS slot))"""
+            SELECT (page || unnest(slots))::tid
+            FROM (SELECT '(' || generate_series({first}, least({end}, ({pages})) - 1) || ',') AS pages (page),
+                (SELECT array_agg(slot || ')') FROM generate_series(1, {slots_max}) AS slot) AS slots (slots)))"""
 
 
 def _list(oids: list[int]) -> str:

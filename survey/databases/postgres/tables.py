@@ -172,7 +172,7 @@ async def glance(server: Server, tables: Sequence[Table], outlet: Outlet[Text]) 
     Return the results by oid, for `TableReader.take_glance`. There are none if a table is locked or has changed.
     """
     parts = [
-        f"SELECT {table.oid}::oid, * FROM ({Statements(server, table).write_pages(0, SMALL_TABLE_PAGES_MAX)}) AS part"  # noqa: S608
+        Statements(server, table).write_glance(SMALL_TABLE_PAGES_MAX)
         for table in tables
         if table.has_positions and len(table.members) == 1 and table.pages <= SMALL_TABLE_PAGES_MAX
     ]

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.survey.databases.postgres import tables
 from garbagetruck.survey.errors import Failure, SurveyError
-from tests.integration.survey.test_postgres.rig import collect
+from tests.integration.survey.postgres.rig import collect
 from tests.support.waiting import until
 
 ROWS = 3000
@@ -19,7 +19,8 @@ pytestmark = pytest.mark.usefixtures("small_steps")
 def fill(rig, create=PLAIN):
     """The first 20 pages have room, so an UPDATE moves a row of a later page into them."""
     rig.run(f"""{create}; INSERT INTO t SELECT 0, repeat('-', 100) FROM generate_series(1, 1200);
-        INSERT INTO t SELECT n, lpad(n::text, 100, '0') FROM generate_series(1, {ROWS}) n; DELETE FROM t WHERE id = 0""")
+        INSERT INTO t SELECT n, lpad(n::text, 100, '0') FROM generate_series(1, {ROWS}) n;
+        DELETE FROM t WHERE id = 0""")
     rig.run("VACUUM t")
 
 
@@ -161,7 +162,8 @@ def test_a_table_that_can_no_longer_be_read_whole_voids_the_reading(rig, create,
 
 
 def test_small_tables_that_are_read_together_are_each_read_whole(rig):
-    rig.run(f"""CREATE TABLE a AS SELECT 'a' AS key, 'raw'::bytea AS raw; CREATE TABLE b AS SELECT repeat('b', 9000) AS key;
+    rig.run(f"""CREATE TABLE a AS SELECT 'a' AS key, 'raw'::bytea AS raw;
+        CREATE TABLE b AS SELECT repeat('b', 9000) AS key;
         CREATE TABLE t AS SELECT lpad(n::text, 100, '0') AS key FROM generate_series(1, {ROWS}) n;
         CREATE TABLE z AS SELECT 'z' AS key""")
     assert rig.ask("SELECT relpages FROM pg_class WHERE relname = 't'") == 0

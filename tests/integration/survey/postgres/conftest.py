@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.survey.databases.postgres import background, server, tables
 from tests import programs
-from tests.integration.survey.test_postgres.rig import Rig
+from tests.integration.survey.postgres.rig import Rig
 
 
 @pytest.fixture(scope="session")

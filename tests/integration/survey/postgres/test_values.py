@@ -6,7 +6,7 @@ from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.databases.postgres import large_objects, tables
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.spelling import list_spellings
-from tests.integration.survey.test_postgres.rig import Rig, collect, read_all
+from tests.integration.survey.postgres.rig import Rig, collect, read_all
 
 UUID = "0f8fad5b-d9cb-469f-a165-70867728950e"
 TYPES = """CREATE EXTENSION hstore; CREATE EXTENSION citext; CREATE EXTENSION ltree;

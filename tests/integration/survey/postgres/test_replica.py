@@ -12,7 +12,7 @@ import pytest
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres, account_for_server
 from garbagetruck.survey.databases.postgres import replica
 from garbagetruck.survey.errors import Failure, SurveyError
-from tests.integration.survey.test_postgres.rig import Rig, Session, collect, read_all
+from tests.integration.survey.postgres.rig import Rig, Session, collect, read_all
 from tests.support.waiting import until
 
 

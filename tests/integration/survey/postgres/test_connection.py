@@ -12,7 +12,7 @@ from garbagetruck.survey.databases.opening import open_database
 from garbagetruck.survey.errors import Failure, SurveyError
 from tests.integration.cleanup.pooler import pooler_of
 from tests.integration.ports import reserved_port
-from tests.integration.survey.test_postgres.rig import PASSWORD, Rig, collect, read_all
+from tests.integration.survey.postgres.rig import PASSWORD, Rig, collect, read_all
 from tests.support.waiting import until
 
 ONE_ROW = "CREATE TABLE t AS SELECT 'a' AS key"

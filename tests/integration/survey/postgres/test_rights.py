@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.survey.databases.postgres import rights
 from garbagetruck.survey.errors import Failure, SurveyError
-from tests.integration.survey.test_postgres.rig import collect
+from tests.integration.survey.postgres.rig import collect
 
 
 def refusal_of(rig):
