@@ -29,6 +29,7 @@ _HEXADECIMAL = re.compile(r"[0-9a-fA-F]{10,}")
 _PACKED = re.compile(r"[A-Za-z0-9+/_-]{7,}")
 _TO_STANDARD_BASE64 = str.maketrans("-_", "+/")
 _LIKE_A_NAME = re.compile(r"\w[./]\w|\w{8}")
+_DOTLESS_I = "\u0131".encode()
 _TO_PLAIN_ASCII = bytes.maketrans(b"\\+", b"/ ").lower()
 _SIGNS_TO_SPACES = bytes(each if chr(each).isalnum() or not chr(each).isascii() else ord(" ") for each in range(256))
 
@@ -67,8 +68,8 @@ def normalize(text: str) -> bytes:
     """Fold the letters, and turn backslashes into slashes, and pluses into spaces."""
     if text.isascii():
         return text.encode().translate(_TO_PLAIN_ASCII)
-    # The dotless i folds to ASCII. Without the accents around it, a Turkish name could pass for a bare word.
-    return fold_letters(_encode_readable(text.replace("\u0131", "\u0307i\u0307"))).translate(_TO_PLAIN_ASCII)
+    parts = _encode_readable(text).split(_DOTLESS_I)  # folded to ASCII, a Turkish name could pass for a bare word
+    return _DOTLESS_I.join(map(fold_letters, parts)).translate(_TO_PLAIN_ASCII)
 
 
 def split_words(normalized: bytes) -> Words:
