@@ -11,9 +11,9 @@ from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.choosing import choose_columns
 from garbagetruck.survey.rules.columns import Column, Text
-from garbagetruck.survey.rules.evidence import list_needles
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import Names, collect_names, find_highest_claims
+from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.paths import fold_path, list_folders
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.tables import is_log
@@ -64,7 +64,8 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
     is_open = (
         not claims.is_naming(claim) and (not by or is_log(by)) for claim, by in zip(highest, mentions, strict=True)
     )
-    wanted = ((file, list_needles(files.get_raw_path(file), None)) for file, each in enumerate(is_open) if each)
+    needles = Needles(files, lambda file: claims.is_naming(highest[file]))
+    wanted = ((file, needles.of_file(file)) for file, each in enumerate(is_open) if each)
     for file, column in find_mentions(wanted, lambda: read("mentions")):
         mentions[file] = column
     has_text = {

@@ -11,9 +11,10 @@ from typing import NamedTuple
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import Column
-from garbagetruck.survey.rules.evidence import Evidence, Sighting, list_needles, may_go_unnamed
+from garbagetruck.survey.rules.evidence import Evidence, Sighting, may_go_unnamed
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import collect_names
+from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.query import match_query
 from garbagetruck.survey.rules.search import find_mentions
 
@@ -74,5 +75,9 @@ def search_database(
 ) -> dict[int, Column]:
     """Return the suspects that any column mentions, each with such a column. Raise `SurveyError`."""
     columns = [each for each in database.list_columns() if not each.is_ignored(declared.ignore)]
-    wanted = ((file, list_needles(files.get_raw_path(file), evidence)) for file, evidence in suspects)
+    is_needed = bytearray([True]) * len(files)
+    for each in suspects:
+        is_needed[each.file] = False
+    needles = Needles(files, lambda file: bool(is_needed[file]))
+    wanted = ((file, needles.of_file(file, evidence)) for file, evidence in suspects)
     return dict(find_mentions(wanted, lambda: database.read(columns)))

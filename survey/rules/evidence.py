@@ -1,4 +1,4 @@
-"""Decides which files have lost their rows, and what must be searched for before such a file may go.
+"""Decides which files have lost their rows.
 
 Only evidence deletes: a survey must have seen this very file named. A file that was never named stays, unless the user
 has said that its folder has only files of rows.
@@ -13,14 +13,11 @@ from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.files import File, Files
 from garbagetruck.survey.rules.naming import Names, find_highest_claims
-from garbagetruck.survey.rules.paths import fold_path, is_distinct, strip_extension
-from garbagetruck.survey.rules.spelling import list_spellings
 
 WHOLE_PLACE = "*"
 """The entry of `unnamed` that covers every folder."""
 
-_ID = re.compile(rb"(?=.*[0-9])[0-9A-Za-z-]+")
-"""Matches a name that a row may have without its extension."""
+_SERVER_FILE = re.compile(r"(?:\A|/)(?:\.|(?:index\.(?:php|html?)|web\.config|robots\.txt)\Z)", re.IGNORECASE)
 
 
 class Evidence(NamedTuple):
@@ -82,21 +79,10 @@ def _is_uploaded_name(column: Column, earlier: Evidence | None) -> bool:
 
 def may_go_unnamed(path: str, unnamed: Sequence[str]) -> bool:
     """Return True if the option `unnamed` covers this path."""
-    return any(each == WHOLE_PLACE or path.startswith(f"{each.removesuffix('/')}/") for each in unnamed)
+    is_covered = any(each == WHOLE_PLACE or path.startswith(f"{each.removesuffix('/')}/") for each in unnamed)
+    return is_covered and not is_server_file(path)
 
 
-def list_needles(path: bytes, evidence: Evidence | None) -> set[bytes]:
-    """Return the spellings whose occurrence in any text mentions this file."""
-    name = path.rpartition(b"/")[2]
-    has_distinct_name = is_distinct(fold_path(name))
-    if evidence is None:  # whatever has the path has the base name, too
-        stem = strip_extension(name)
-        return list_spellings(stem if has_distinct_name and _ID.fullmatch(stem) else name)
-    if evidence.column is None:
-        named = path[: evidence.claim]
-    else:  # the claim counts the segments of the folded path, to which `%2F` or a backslash may have added some
-        folded = fold_path(path)[1:]
-        named = claims.take_claimed_part(path if folded.count(b"/") == path.count(b"/") else folded, evidence.claim)
-    if not has_distinct_name:
-        return list_spellings(named)
-    return list_spellings(name) if named.endswith(name) else list_spellings(name) | list_spellings(named)
+def is_server_file(path: str) -> bool:
+    """Return True for a file that a web server or a tool reads, such as `.htaccess`, and that no row would name."""
+    return bool(_SERVER_FILE.search(path))

@@ -8,7 +8,8 @@ from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.first_look import FirstLook
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column, Text
-from garbagetruck.survey.rules.evidence import Evidence, list_needles
+from garbagetruck.survey.rules.evidence import Evidence
+from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.paths import ID_BYTES_MIN, strip_extension
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.spelling import list_spellings
@@ -25,6 +26,7 @@ class Searches:
 
     def __init__(self, look: FirstLook, databases: Sequence[Database]) -> None:
         self._look = look
+        self._needles = Needles(look.files, look.is_named)
         self._databases = {each.title: each for each in databases}
         by_database = [each.list_columns() for each in databases]
         self.logs = {column for own in by_database for column in list_ignorable_columns(own, look.columns)}
@@ -53,7 +55,7 @@ class Searches:
         usual = self._find_usual_claims({_find_shape_of(path) for path in paths.values()})
         column = next(iter(self._look.columns), None)
         wanted = (
-            (file, list_needles(path, Evidence(0, 0, column, usual.get(_find_shape_of(path), claims.BY_NAME))))
+            (file, self._needles.of_file(file, Evidence(0, 0, column, usual.get(_find_shape_of(path), claims.BY_NAME))))
             for file, path in paths.items()
         )
         return dict(find_mentions(wanted, lambda: self._read(self.others)))
@@ -98,7 +100,7 @@ class Searches:
         return usual
 
     def _as_never_named(self, files: Iterable[int]) -> Iterator[tuple[int, set[bytes]]]:
-        return ((file, list_needles(self._look.files.get_raw_path(file), None)) for file in files)
+        return ((file, self._needles.of_file(file)) for file in files)
 
     def _read(self, columns: Iterable[Column]) -> Iterator[Text]:
         for title, own in groupby(columns, lambda each: each.database):

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from garbagetruck.survey.rules import search
 from garbagetruck.survey.rules.columns import Column, Text, spell_binary
-from garbagetruck.survey.rules.evidence import list_needles
+from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.search import find_mentions
-from tests.unit.survey.places import encode
+from tests.unit.survey.places import encode, list_files
 
 COLUMN = Column("app", "", "pages", "body")
 
@@ -79,7 +79,8 @@ NAMES = st.lists(st.one_of(LETTERS, st.sampled_from(PIECES), st.sampled_from("ab
 
 
 def find(paths, *values):
-    wanted = [(number, list_needles(encode(path), None)) for number, path in enumerate(paths)]
+    needles = Needles(list_files(*paths), lambda _: False)
+    wanted = [(file, needles.of_file(file)) for file in range(len(paths))]
     found = find_mentions(wanted, lambda: [Text(COLUMN, encode(each)) for each in values])
     return {paths[file] for file, _ in found}
 
@@ -118,6 +119,11 @@ def test_any_name_is_found_through_any_stack_of_escapes(letters, form, stack):
         ("scans/3f2a9c0d5e7b41c8a6d2f0e1b3c4d5e6.pdf", spell_binary(bytes.fromhex("3f2a9c0d5e7b41c8a6d2f0e1b3c4d5e6"))),
         ("up/café.jpg", spell_binary(pickle.dumps(["up/café.jpg"]))),
         ("up/a.jpg", spell_binary("up/a.jpg".encode("utf-16"))),
+        ("up/hqZyyLoaG_kFOBQToEDnz.jpg", "![x](/api/files/hqZyyLoaG_kFOBQToEDnz)"),
+        ("up/file_3f2a9c0d5e7b41c8a6d2f0e1.jpg", "id 3f2a9c0d5e7b41c8a6d2f0e1,"),
+        ("up/dQw4w9WgXcQ.jpg", "watch?v=dQw4w9WgXcQ"),
+        ("up/3f2a9c0d-5e7b-41c8-a6d2-f0e1b3c4d5e6/x.pdf", "redirect?id=3f2a9c0d-5e7b-41c8-a6d2-f0e1b3c4d5e6"),
+        ("3f2a9c0d-5e7b-41c8-a6d2-f0e1b3c4d5e6_thumb.jpg", "3f2a9c0d-5e7b-41c8-a6d2-f0e1b3c4d5e6_large.jpg"),
         ("up/---", "any text"),
     ],
 )

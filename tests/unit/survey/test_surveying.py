@@ -75,6 +75,20 @@ def test_unnamed_lets_go_what_nothing_mentions(unnamed, going):
     assert find_garbage(["up/a.jpg", "up/b.jpg", "upper/c.jpg"], rows, rows, declared) == going
 
 
+def test_unnamed_spares_what_a_web_server_reads():
+    paths = ["up/.htaccess", "up/.well-known/a", "up/index.php", "up/Web.config", "up/my-index.php"]
+    declared = Declared(columns=KEYS.columns, unnamed=["*"])
+    assert find_garbage(paths, have(), have(), declared) == {"up/my-index.php"}
+
+
+@pytest.mark.parametrize(("rows", "going"), [(0, 0), (11, 0), (12, 1)])
+def test_id_in_the_folder_spares_an_unnamed_file_unless_it_is_an_owners(rows, going):
+    keys = [f"users/{LONG}/{each}.png" for each in range(rows)]
+    database = have(*keys, users__id=[LONG])
+    declared = Declared(columns=KEYS.columns, unnamed=["*"])
+    assert len(find_garbage([*keys, f"users/{LONG}/lost.jpg"], database, database, declared)) == going
+
+
 def test_column_that_changes_to_bare_names_keeps_its_files():
     paths = ["up/a.jpg", "thumbs/a.jpg", "up/b.jpg"]
     assert not find_garbage(paths, have("up/a.jpg", "up/b.jpg"), have("a.jpg", "b.jpg"))
