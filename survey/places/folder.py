@@ -25,7 +25,6 @@ STAMPS_APART_S_MAX = 0.5
 OPEN_FOLDERS_MAX = 32
 """The most folders that are open at once. One that lies deeper is put off until these are closed."""
 
-_AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """How it shows that an entry was deleted or replaced after its folder had listed it."""
 _CHECK_THE_DISK = "check the disk or the mount, and try again"
@@ -83,13 +82,17 @@ class FolderPlace:
 
         Links and errors are also yielded outside the prefix, because a link there may lead to a file within it.
         """
+        if os.name == "nt":
+            raise SurveyError(
+                Failure.SETTINGS, "a folder cannot be scanned on Windows", "run this in a container or in WSL"
+            )
         if sys.getfilesystemencoding() != "utf-8":
             problem = "this locale does not read the names of files as UTF-8"
             raise SurveyError(Failure.SETTINGS, problem, "set PYTHONUTF8=1")
         self._put_off = []
         self._mount_points = {each.point.removeprefix(f"{self.real.rstrip('/')}/") for each in read_mounts()}
         try:
-            top = os.open(self.real, _AS_FOLDER)
+            top = _open_folder(self.real)
             try:
                 yield from self._walk_entries(top, _Folder("", os.fstat(top).st_dev, 0), depth=1)
                 while self._put_off:
@@ -171,11 +174,15 @@ def _skip_unless_gone(path: str, error: OSError) -> Iterator[Skipped]:
 def _open_below(parent: int, way: str) -> int:
     """Open a folder one name at a time, so that no link is followed and no path is too long."""
     first, *names = way.split("/")
-    descriptor = os.open(first, _AS_FOLDER, dir_fd=parent)
+    descriptor = _open_folder(first, parent)
     for name in names:
         above = descriptor
         try:
-            descriptor = os.open(name, _AS_FOLDER, dir_fd=above)
+            descriptor = _open_folder(name, above)
         finally:
             os.close(above)
     return descriptor
+
+
+def _open_folder(name: str, parent: int | None = None) -> int:
+    return os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)

@@ -37,8 +37,10 @@ FEW_FILES_MAX = 12
 
 _SPACE = re.compile(rb"\s")
 _QUERY_OR_FRAGMENT = re.compile(rb"[?#]")
-_FOLDER_OF_A_ROW = re.compile(rb"/[^/]+/.+|/(?=.*[0-9])(?=.*[a-z]).{5,}", re.DOTALL)
-"""Matches a folder such as `/videos/17` or `/job-42`. A plain word or number is too common a value to stand for one."""
+_FOLDER_OF_A_ROW = re.compile(rb"/[^/]+/.+|.*[0-9].*", re.DOTALL)
+"""Matches a folder such as `/videos/17` or `/17`, but not `/photos`, which is that of a whole table."""
+_WORD_FOR_A_FOLDER = re.compile(rb"/(?=.*[a-z]).{5,}", re.DOTALL)
+"""Matches a value such as `job-42`. Without a slash, a number or a shard is too common to stand for a folder."""
 
 
 class Fit(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -88,6 +90,8 @@ class Matcher:
     def match_folder(self, string: bytes) -> bytes:
         """Return the folded path of the folder with which a string ends, or nothing if there is none."""
         path = fold_path(string).removesuffix(b"/")
+        if not (b"/" in string or b"\\" in string or _WORD_FOR_A_FOLDER.fullmatch(path)):
+            return b""
         for segments in range(min(path.count(b"/"), DEPTH_MAX), 0, -1):
             folder = take_tail(path, segments)
             if (files := self._folders.find(folder)) and self._spell(files[0]).startswith(folder + b"/"):

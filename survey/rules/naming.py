@@ -19,8 +19,9 @@ SPACES_MAX = 20
 SAMPLES_MAX = 5
 
 _JSON_OR_ARRAY = re.compile(rb'\s*+(?:\{.*\}|\[.*\]|".*")\s*+', re.DOTALL)
-_JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"', re.DOTALL)
-_ELEMENT = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"|([^\s"{}\[\],][^"{}\[\],]*+)', re.DOTALL)
+_JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?', re.DOTALL)
+"""It also matches a string without an end, which would otherwise be read again from each of its quotes."""
+_ELEMENT = re.compile(_JSON_STRING.pattern + rb'|([^\s"{}\[\],][^"{}\[\],]*+)', re.DOTALL)
 _KEY = re.compile(rb'"\s*:')
 
 

@@ -60,14 +60,20 @@ def test_log_is_given_only_if_nothing_else_mentions_the_file():
 
 @pytest.mark.parametrize(
     ("path", "value"),
-    [("videos/17/a.ts", "/srv/media/videos/17/"), ("job-42/out/a.ts", "job-42"), (f"packages/{UUID}/app.js", UUID)],
+    [
+        ("videos/17/a.ts", "/srv/media/videos/17/"),
+        ("17/a.ts", "videos/17"),
+        ("job-42/out/a.ts", "job-42"),
+        (f"packages/{UUID}/app.js", UUID),
+    ],
 )
 def test_row_that_names_a_folder_mentions_its_files(path, value):
     assert find_mention(path, {"jobs.folder": [value]}) == "jobs.folder"
 
 
 def test_plain_word_or_year_names_no_folder():
-    assert not find_mention("photos/a.jpg", {"settings.value": ["photos", "2026"]})
+    assert not find_mention("photos/a.jpg", {"settings.value": ["photos", "photos/"]})
+    assert not find_mention("2026/a.jpg", {"settings.value": ["2026"]})
 
 
 def test_id_of_many_files_mentions_them_unless_it_is_their_owners():

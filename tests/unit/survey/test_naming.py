@@ -132,6 +132,12 @@ def test_work_does_not_grow_with_the_files_that_share_a_name(monkeypatch):
     assert len(spelled) < 30 * len(paths)
 
 
+@pytest.mark.parametrize(("start", "end"), ["[]", "{}"])
+def test_string_without_an_end_is_read_once(start, end):
+    """Reading it again from each quote would take hours."""
+    assert judge(["a.jpg"], start + '"a.jpg", ' + '\\"x\\", ' * 1_000_000 + end) == ({"a.jpg"}, set())
+
+
 def test_rows_without_a_file_are_counted():
     values = [
         "a.jpg",
