@@ -14,9 +14,9 @@ from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.rules.evidence import Evidence, Sighting, may_go_unnamed
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import collect_names
-from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.query import match_query
-from garbagetruck.survey.rules.search import find_mentions
+lazy from garbagetruck.survey.rules.needles import Needles
+lazy from garbagetruck.survey.rules.search import find_mentions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,11 +62,11 @@ def find_suspects(
     """
     files = sighting.files
     for file in sighting.list_files_without_name():
-        listed = files[file]
-        earlier = recall(listed.path)
-        if earlier and not earlier.is_of(listed):
+        path = files.get_path(file)
+        earlier = recall(path)
+        if earlier and not earlier.is_of(files[file]):
             earlier = None
-        if (earlier or may_go_unnamed(listed.path, declared.unnamed)) and not sighting.is_needed(file, earlier):
+        if (earlier or may_go_unnamed(path, declared.unnamed)) and not sighting.is_needed(file, earlier):
             yield Suspect(file, earlier)
 
 

@@ -4,10 +4,10 @@ libpq's default `sslmode` falls back to plain text, so a server on another machi
 A server on loopback or behind a Unix socket needs none. This module does not import the driver.
 """
 
-import configparser
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+lazy import configparser
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.storage.postgres.address import Address, Host

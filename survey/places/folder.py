@@ -15,8 +15,8 @@ from typing import NamedTuple
 from garbagetruck.base.mounts import read_mounts
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.places.interface import RESERVED_PREFIX, Skipped
-from garbagetruck.survey.places.links import LinkTracer
 from garbagetruck.survey.rules.files import File
+lazy from garbagetruck.survey.places.links import LinkTracer
 
 LINK = "a symbolic link"
 """The reason that is given for skipping a symbolic link."""

@@ -17,7 +17,7 @@ from garbagetruck.survey.rules.naming import Names, find_highest_claims
 WHOLE_PLACE = "*"
 """The entry of `unnamed` that covers every folder."""
 
-_SERVER_FILE = re.compile(r"(?:\A|/)(?:\.|(?:index\.(?:php|html?)|web\.config|robots\.txt)\Z)", re.IGNORECASE)
+_SERVER_FILE = re.compile(r"/(?:\.|(?:index\.(?:php|html?)|web\.config|robots\.txt)\Z)", re.IGNORECASE)
 
 
 class Evidence(NamedTuple):
@@ -54,7 +54,7 @@ class Sighting:
     def list_files_without_name(self) -> Iterator[int]:
         """Yield the files that no column names. Some of them may be held, or named by the query."""
         highest = find_highest_claims(len(self.files), self.names.values())
-        return (file for file, claim in enumerate(highest) if not claims.is_naming(claim))
+        return (file for file, claim in enumerate(highest) if claim <= claims.HELD)
 
     def is_needed(self, file: int, earlier: Evidence | None) -> bool:
         """Return True if a value names or holds the file. `earlier` is how it was named before."""
@@ -79,10 +79,10 @@ def _is_uploaded_name(column: Column, earlier: Evidence | None) -> bool:
 
 def may_go_unnamed(path: str, unnamed: Sequence[str]) -> bool:
     """Return True if the option `unnamed` covers this path."""
-    is_covered = any(each == WHOLE_PLACE or path.startswith(f"{each.removesuffix('/')}/") for each in unnamed)
+    is_covered = WHOLE_PLACE in unnamed or any(path.startswith(f"{each.removesuffix('/')}/") for each in unnamed)
     return is_covered and not is_server_file(path)
 
 
 def is_server_file(path: str) -> bool:
     """Return True for a file that a web server or a tool reads, such as `.htaccess`, and that no row would name."""
-    return bool(_SERVER_FILE.search(path))
+    return bool(_SERVER_FILE.search(f"/{path}"))

@@ -7,14 +7,14 @@ Each step splits the whole text, and looks the parts up in a table, so that an e
 """
 
 import codecs
-import html.entities
-import json
 import re
 import string
 import sys
 import unicodedata
 from collections.abc import Callable
 from typing import Final
+lazy import html.entities
+lazy import json
 
 LAYERS_MAX = 16
 """The most layers of escapes that are undone."""
@@ -47,6 +47,7 @@ _ONE_BACKSLASH = re.compile(
     ))""",
     re.VERBOSE,
 )
+_WITHIN_AN_ESCAPE = re.compile(rb"[\w#;{}]")
 _NUMBER = re.compile(rb"[0-9a-fA-F]+")
 _HASH = re.compile(rb"[0-9a-fA-F]{2}[0-9a-fA-F-]{22}")
 _IS_ASCII = bytes(chr(each).isascii() for each in range(256))
@@ -100,11 +101,18 @@ def unescape_words(text: bytes) -> tuple[bytes, bytes]:
 
 
 def _undo(kinds: tuple[_Replacements, ...], text: bytes) -> bytes:
+    """Undo each kind of escape, and do so again whenever something has come out that may be part of such an escape."""
+    pending = {each.mark for each in kinds}
     for _ in range(LAYERS_MAX):
-        before = text
         for escapes in kinds:
-            text = escapes.replace_in(text)
-        if text == before:
+            if escapes.mark in pending:
+                pending.remove(escapes.mark)
+                before = text
+                text, decoded = escapes.replace_and_tell(text)
+                if text != before:
+                    may_be_within = _WITHIN_AN_ESCAPE.search(decoded)
+                    pending.update(each.mark for each in kinds if may_be_within or each.mark in decoded)
+        if not pending:
             break
     return text
 
@@ -135,16 +143,20 @@ class _Replacements(dict[bytes, bytes]):
         super().__init__()
         self._split = split
         self._convert = convert
-        self._mark = mark
+        self.mark = mark
         """The sign with which each part begins, or none if the parts are not ASCII."""
 
     def replace_in(self, text: bytes) -> bytes:
-        has_none = self._mark not in text if self._mark else text.isascii()
+        return self.replace_and_tell(text)[0]
+
+    def replace_and_tell(self, text: bytes) -> tuple[bytes, bytes]:
+        """Return the new text, and all that was put into it."""
+        has_none = self.mark not in text if self.mark else text.isascii()
         if has_none:
-            return text
+            return text, b""
         parts = self._split(text)
-        parts[1::2] = map(self.__getitem__, parts[1::2])
-        return b"".join(parts)
+        parts[1::2] = replacements = list(map(self.__getitem__, parts[1::2]))
+        return b"".join(parts), b"".join(replacements)
 
     def __missing__(self, match: bytes) -> bytes:
         converted = self._convert(match)

@@ -19,6 +19,7 @@ from garbagetruck.survey.rules.search import find_mentions
 from tests.unit.survey.places import encode, list_files
 
 COLUMN = Column("app", "", "pages", "body")
+ENTITIES = {ord(html.unescape(f"&{name};")): f"&{name};" for name in html.entities.name2codepoint}
 
 
 def list_utf_16(text):
@@ -40,10 +41,7 @@ ESCAPES = {
     "html": html.escape,
     "html in ascii": lambda text: html.escape(text).encode("ascii", "xmlcharrefreplace").decode(),
     "html of every letter": lambda text: "".join(f"&#x{ord(each):x};" for each in text),
-    "html by name": lambda text: "".join(
-        f"&{html.entities.codepoint2name[ord(each)]};" if ord(each) in html.entities.codepoint2name else each
-        for each in text
-    ),
+    "html by name": lambda text: text.translate(ENTITIES),
     "python's bytes": lambda text: repr(text.encode()),
     "csv": lambda text: '"' + text.replace('"', '""') + '"',
 }
