@@ -5,9 +5,9 @@ It has no earlier survey to compare with, so it cannot tell a file that has lost
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
 
 from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.reading import read_all_text
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.choosing import choose_columns
 from garbagetruck.survey.rules.columns import Column, Text
@@ -44,14 +44,11 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
     """Read all text of the databases, after the place has been listed. Raise `SurveyError`."""
     for database in databases:
         database.catch_up()
-    by_title = {database.title: database for database in databases}
-    all_columns = sorted((column for database in databases for column in database.list_columns()), key=is_log)
 
     def read(step: str) -> Iterator[Text]:
-        for title, columns in groupby(all_columns, lambda column: column.database):
-            for text in by_title[title].read(list(columns)):
-                progress(step, text)
-                yield text
+        for text in read_all_text(databases):
+            progress(step, text)
+            yield text
 
     found = collect_names(files, read("names"))
     chosen = {column: found[column] for column in choose_columns(files, found)}
@@ -68,9 +65,8 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
     wanted = ((file, needles.of_file(file)) for file, each in enumerate(is_open) if each)
     for file, column in find_mentions(wanted, lambda: read("mentions")):
         mentions[file] = column
-    has_text = {
-        title: any(names.values for each, names in found.items() if each.database == title) for title in by_title
-    }
+    with_text = {column.database for column, names in found.items() if names.values}
+    has_text = {each.title: each.title in with_text for each in databases}
     return FirstLook(files, chosen, highest, mentions, has_text)
 
 

@@ -15,6 +15,7 @@ from garbagetruck.survey.rules.evidence import Evidence, Sighting, may_go_unname
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import collect_names
 from garbagetruck.survey.rules.query import match_query
+lazy from garbagetruck.survey.reading import read_all_text
 lazy from garbagetruck.survey.rules.needles import Needles
 lazy from garbagetruck.survey.rules.search import find_mentions
 
@@ -74,10 +75,9 @@ def search_database(
     files: Files, suspects: Sequence[Suspect], database: Database, declared: Declared
 ) -> dict[int, Column]:
     """Return the suspects that any column mentions, each with such a column. Raise `SurveyError`."""
-    columns = [each for each in database.list_columns() if not each.is_ignored(declared.ignore)]
     is_needed = bytearray([True]) * len(files)
     for each in suspects:
         is_needed[each.file] = False
     needles = Needles(files, lambda file: bool(is_needed[file]))
     wanted = ((file, needles.of_file(file, evidence)) for file, evidence in suspects)
-    return dict(find_mentions(wanted, lambda: database.read(columns)))
+    return dict(find_mentions(wanted, lambda: read_all_text([database], declared.ignore)))

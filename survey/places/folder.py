@@ -16,7 +16,7 @@ from garbagetruck.base.mounts import read_mounts
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.places.interface import RESERVED_PREFIX, Skipped
 from garbagetruck.survey.rules.files import File
-lazy from garbagetruck.survey.places.links import LinkTracer
+lazy from garbagetruck.survey.places.links import LinkTracer, describe_unreadable
 
 LINK = "a symbolic link"
 """The reason that is given for skipping a symbolic link."""
@@ -27,6 +27,8 @@ OPEN_FOLDERS_MAX = 32
 
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """How it shows that an entry was deleted or replaced after its folder had listed it."""
+_HAS_NO_LINKS = "lost+found/"
+"""Most disks have this folder, which only root may read, and which no application uses."""
 _CHECK_THE_DISK = "check the disk or the mount, and try again"
 
 
@@ -46,8 +48,9 @@ class FolderPlace:
         self.prefix = prefix
         self.skipped: list[Skipped] = []
         self.unreadable = ""
-        """Describes the first path on which `list_linked` was not allowed to follow a link."""
+        """Describes the first path that may hide a link from `list_linked`."""
         self._links: list[str] = []
+        self._closed = ""
         self._put_off: list[_Folder] = []
         self._mount_points: set[str] = set()
         """They come from the mount table, because a bind mount from the same disk has its parent's device."""
@@ -55,6 +58,7 @@ class FolderPlace:
     def list_files(self) -> Iterator[File]:
         self.skipped = []
         self._links = []
+        self._closed = ""
         for found in self.walk():
             if isinstance(found, File):
                 yield found
@@ -62,6 +66,8 @@ class FolderPlace:
             self._raise_if_fault(found.name, found.error)
             if found.why == LINK:
                 self._links.append(found.name)
+            if found.error and not found.name.endswith(_HAS_NO_LINKS):
+                self._closed = self._closed or describe_unreadable(found.name, found.error)
             if self.covers(found.name):
                 self.skipped.append(found)
 
@@ -70,7 +76,7 @@ class FolderPlace:
         linked = {path for link in self._links for path in tracer.follow(link)}
         for path, error in tracer.errors.items():
             self._raise_if_fault(path, error)
-        self.unreadable = tracer.unreadable
+        self.unreadable = tracer.unreadable or self._closed
         return linked
 
     def covers(self, name: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
+from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.exact import ExactPaths
@@ -17,6 +18,8 @@ STRING_BYTES_MAX = 8_192
 SPACES_MAX = 20
 """A longer string, or one with more spaces, is prose. It can name a file only by being exactly its path."""
 SAMPLES_MAX = 5
+CLAIMS_MAX = 500_000_000
+"""The most files times the columns that fit any of them, since each such column has a byte for every file."""
 
 _JSON_OR_ARRAY = re.compile(rb'\s*+(?:\{.*\}|\[.*\]|".*")\s*+', re.DOTALL)
 _JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?', re.DOTALL)
@@ -72,6 +75,7 @@ class _Collector:
         self._files = files
         self._exact_paths = ExactPaths(files)
         self._matcher = Matcher(files)
+        self._claiming: set[Column] = set()
         self._found: dict[Column, Names] = defaultdict(Names)
         self._exact: dict[Column, bytearray] = defaultdict(lambda: bytearray(len(files)))
         """The claims of the values that are exactly a path."""
@@ -86,6 +90,9 @@ class _Collector:
             for file in exact:
                 claimed[file] = own_claims[file]
         self._read_other_values(names, Counter(others))
+        if exact or names.claims:
+            self._claiming.add(column)
+            _check_size(len(self._files), len(self._claiming))
 
     def finish(self) -> dict[Column, Names]:
         """Add the exact paths to the claims, after matching in full those that may fit further files."""
@@ -140,6 +147,12 @@ class _Collector:
             names.claims[file] = max(names.claims[file], fit.claim)
         if names.example is None and claims.is_naming(fit.claim):
             names.example = (string.decode(errors="surrogateescape"), fit.files[0])
+
+
+def _check_size(files: int, columns: int) -> None:
+    if files * columns > CLAIMS_MAX:
+        problem = f"over {columns - 1:,} columns fit these {files:,} files"
+        raise SurveyError(Failure.REFUSED, problem, "take one part of the place at a time, such as a tenant's folder")
 
 
 def _split_value(value: bytes) -> list[bytes]:

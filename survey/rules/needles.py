@@ -1,7 +1,8 @@
 """Decides what is searched for before a file may go.
 
 For a file that was named, that is the part of its path that the value matched, and its base name if that is distinct.
-For a file that was never named, it is the base name, and each long id in the path that is not an owner's.
+For a file that was never named, it is the base name, and each long id in the path that is not an owner's. A base name
+that is an id is searched for without its extension.
 """
 
 import re
@@ -36,7 +37,7 @@ class Needles:
         if evidence is not None:
             return _list_for_named_file(path, name, evidence)
         stem = strip_extension(name)
-        parts = [stem if _is_id(stem) else name]  # whatever has the path has the base name, too
+        parts = [_strip_extension_of_id(name)]  # whatever has the path has the base name, too
         parts += [each for each in _list_ids(path) if each != stem and not self._is_owners(each)]
         return {spelling for part in parts for spelling in list_spellings(part)}
 
@@ -64,7 +65,13 @@ def _list_for_named_file(path: bytes, name: bytes, evidence: Evidence) -> set[by
         named = claims.take_claimed_part(path if folded.count(b"/") == path.count(b"/") else folded, evidence.claim)
     if not is_distinct(fold_path(name)):
         return list_spellings(named)
-    return list_spellings(name) if named.endswith(name) else list_spellings(name) | list_spellings(named)
+    by_name = list_spellings(_strip_extension_of_id(name))
+    return by_name if named.endswith(name) else by_name | list_spellings(named)
+
+
+def _strip_extension_of_id(name: bytes) -> bytes:
+    stem = strip_extension(name)
+    return stem if _is_id(stem) else name
 
 
 def _is_id(word: bytes) -> bool:

@@ -117,6 +117,13 @@ def test_forbidden_folder_is_skipped_and_counted(tmp_path, monkeypatch):
     assert (listed(place), skipped(place)) == (["open/a"], {"closed/": "Permission denied"})
 
 
+@pytest.mark.parametrize(("name", "may_hide_link"), [("closed", True), ("lost+found", False)])
+def test_forbidden_folder_may_hide_a_link(tmp_path, monkeypatch, name, may_hide_link):
+    place = plant(tmp_path, f"{name}/a")
+    fail_to_open(monkeypatch, name, errno.EACCES)
+    assert (listed(place), place.list_linked(), bool(place.unreadable)) == ([], set(), may_hide_link)
+
+
 @pytest.mark.parametrize("prefix", ["", "open/"])
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EMFILE])
 def test_error_in_a_folder_voids_the_listing(tmp_path, monkeypatch, number, prefix):

@@ -3,6 +3,7 @@
 import pytest
 
 from garbagetruck.survey.errors import SurveyError
+from garbagetruck.survey.rules.columns import Column
 from garbagetruck.survey.surveying import Declared, find_suspects, search_database, take_survey
 from tests.unit.survey.places import Rows, list_files
 
@@ -52,6 +53,7 @@ def test_evidence_ends_when_the_declaration_loses_a_column_or_changes_its_query(
         ("x/up%2Fa.jpg", "up/a.jpg", "see up/a.jpg", False),
         ("up/a.jpg", "a.jpg", "old/a.jpg", False),
         (f"up/{LONG}.jpg", f"up/{LONG}.jpg", f"see {LONG}.jpg", False),
+        (f"up/{LONG}.jpg", f"up/{LONG}.jpg", f"/api/files/{LONG}", False),
         (f"up/{LONG}/a.jpg", LONG, f"/api/files?id={LONG}", False),
     ],
 )
@@ -112,3 +114,33 @@ def test_query_gives_evidence_and_holds():
 def test_column_that_is_gone_voids_the_survey():
     with pytest.raises(SurveyError, match=r"app has no column photos\.key"):
         take_survey(list_files("a.jpg"), Rows({"photos.path": ["a.jpg"]}), KEYS)
+
+
+class Migrating(Rows):
+    """During each of its first readings, a migration moves a name into a new column."""
+
+    def __init__(self, migrations):
+        super().__init__({"photos.key": [], "pages.body": []})
+        self.migrations = migrations
+
+    def read(self, columns):
+        if self.migrations and columns[-1].table == "pages":
+            self.migrations -= 1
+            self.values[Column("app", "", "pages", f"new{self.migrations}")] = [] if self.migrations else ["up/a.jpg"]
+        return super().read(columns)
+
+
+def test_column_that_is_added_during_the_search_is_read():
+    assert not find_garbage(["up/a.jpg"], have("up/a.jpg"), Migrating(2))
+
+
+def test_endless_migrations_void_the_survey():
+    with pytest.raises(SurveyError, match="keep appearing"):
+        find_garbage(["up/a.jpg"], have("up/a.jpg"), Migrating(100))
+
+
+def test_too_many_columns_for_the_files_are_refused(monkeypatch):
+    monkeypatch.setattr("garbagetruck.survey.rules.naming.CLAIMS_MAX", 2)
+    rows = Rows({f"tenant{each}.key": ["a.jpg"] for each in range(3)})
+    with pytest.raises(SurveyError, match="over 2 columns"):
+        take_survey(list_files("a.jpg"), rows, Declared(columns=[each.label for each in rows.list_columns()]))
