@@ -32,6 +32,9 @@ from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.root_help import ROOT_HELP
 
+_FROM_FIRST_VALUE = re.compile(r"\A((?!s3:)[\w+]+:[^=]*=).*", re.DOTALL)
+"""Matches an address with parameters. Any of them may be a password, however it is spelled."""
+
 COMMAND_GROUPS = {
     "Everyday commands": {
         "up": "serve:up_app",
@@ -209,7 +212,9 @@ def _hide_passwords(message: str, words: Iterable[str]) -> str:
     """Hide the passwords of typed addresses, also of one that the message has abbreviated beyond recognition."""
     for word in words:
         value = word.partition("=")[2] if word.startswith("--") else word
-        if without_passwords(value) != value:
+        shown = _FROM_FIRST_VALUE.sub(rf"\1{HIDDEN}", without_passwords(value))
+        if shown != value:
+            message = message.replace(value, shown).replace(repr(value), repr(shown))
             message = message.replace(reprlib.repr(value), HIDDEN)
     return without_passwords(message)
 

@@ -6,6 +6,7 @@ It has no earlier survey to compare with, so it cannot tell a file that has lost
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from garbagetruck.survey.databases.definitions import is_definitions
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.reading import read_all_text
 from garbagetruck.survey.rules import claims
@@ -65,7 +66,7 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
     wanted = ((file, needles.of_file(file)) for file, each in enumerate(is_open) if each)
     for file, column in find_mentions(wanted, lambda: read("mentions")):
         mentions[file] = column
-    with_text = {column.database for column, names in found.items() if names.values}
+    with_text = {column.database for column, names in found.items() if names.values and not is_definitions(column)}
     has_text = {each.title: each.title in with_text for each in databases}
     return FirstLook(files, chosen, highest, mentions, has_text)
 

@@ -79,7 +79,7 @@ _UNSUPPORTED = {
     "scram_client_key",
     "scram_server_key",
 }
-_KNOWN = {*_FOR_DRIVER, *_READ_HERE, *_IGNORED, *_CHOICES, *_UNSUPPORTED}
+KNOWN_PARAMETERS = {*_FOR_DRIVER, *_READ_HERE, *_IGNORED, *_CHOICES, *_UNSUPPORTED}
 
 _SETTING_IN_OPTIONS = re.compile(r"(?<!\S)(?:-c\s*|--)([\w.-]+)=((?:\\.|\S)*)")
 _PLUS_FOR_SPACE = re.compile(r"\+(?=-[-c])|(?<=^-c)\+|(?<=[+ ]-c)\+")
@@ -106,7 +106,7 @@ class Address:
     """
 
     def __init__(self, dsn: str) -> None:
-        parts = _split_uri(dsn)
+        parts = split_uri(dsn)
         account, at, hosts = parts.netloc.rpartition("@")  # a password may contain "@", but a host cannot
         user, colon, password = account.partition(":")
         pairs = parse_qsl(parts.query.replace("+", "%2B"))  # unlike in form data, "+" is not a space here
@@ -141,7 +141,8 @@ class Address:
             self.problem = f"the address {error}"
 
 
-def _split_uri(dsn: str) -> SplitResult:
+def split_uri(dsn: str) -> SplitResult:
+    """Raise ValueError, which quotes nothing, if the text is not a PostgreSQL URI."""
     try:
         parts = urlsplit(dsn, allow_fragments=False)
     except ValueError:
@@ -165,7 +166,7 @@ def _has_unescaped_password(parts: SplitResult) -> bool:
     has_account = "@" in parts.netloc
     if has_account and parts.path:
         return False
-    may_contain_at = _KNOWN if has_account else {"user", "password"}
+    may_contain_at = KNOWN_PARAMETERS if has_account else {"user", "password"}
     return any("@" in each and each.partition("=")[0] not in may_contain_at for each in parts.query.split("&"))
 
 
@@ -241,7 +242,7 @@ def _extract_server_settings(params: Mapping[str, str]) -> tuple[dict[str, str],
     }
     if "schema" in params:
         settings["search_path"] = '"{}"'.format(params["schema"].replace('"', '""'))
-    settings |= {name.lower(): value for name, value in params.items() if name not in _KNOWN}
+    settings |= {name.lower(): value for name, value in params.items() if name not in KNOWN_PARAMETERS}
     # A `default_transaction_*` setting would come too late if it were set inside the transaction.
     at_start = {name: settings.pop(name) for name in list(settings) if name.startswith("default_transaction_")}
     if routing := _SETTING_IN_OPTIONS.sub("", options).strip():

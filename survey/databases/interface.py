@@ -29,7 +29,10 @@ class Database(Protocol):
         """If this is a replica, wait until it has replayed what was committed before this call."""
 
     def list_columns(self) -> list[Column]:
-        """Return every column that can hold text, in every table and schema, also those that the role may not read."""
+        """Return every column that can hold text, in every table and schema, also those that the role may not read.
+
+        The last one stands for the schema's own text (see `definitions`).
+        """
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
         """Yield all values of these columns, one table after the other, in the order of each table's first column.

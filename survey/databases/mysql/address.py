@@ -6,12 +6,12 @@ protection.
 """
 
 import os
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, unquote_to_bytes, urlencode, urlsplit
+from urllib.parse import SplitResult, quote, unquote, unquote_to_bytes, urlencode, urlsplit
 
 from garbagetruck.base.addresses import is_loopback
+from garbagetruck.survey.databases.addresses import parse_parameters, simplify
 from garbagetruck.survey.errors import Failure, SurveyError
 
 PORT = 3306
@@ -28,12 +28,7 @@ _PARAMETERS = frozendict(
     user="user",
     password="password",  # noqa: S106  # the parameter's name
 )
-"""Maps each parameter, in lower case and without `-` and `_`, to its usual spelling."""
-_IGNORED = re.compile(
-    r"charset|encoding|collation|useunicode|binaryprefix|timezone|parsetime|loc|reconnect|autocommit|initcommand"
-    r"|sqlmode|serverversion|pool|connectionlimit|connmaxage|\w*timeout"
-)
-"""The parameters that only tune the application's own driver."""
+"""Maps each parameter, as `simplify` writes it, to its usual spelling."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +51,7 @@ class Address:
 def parse_address(dsn: str, environment: Mapping[str, str]) -> Address:
     """Parse an address that begins with `mysql:`. Without a password, it takes MYSQL_PWD. Raise `SurveyError`."""
     parts, port = _split(dsn)
-    parameters = _parse_parameters(parts.query)
+    parameters = parse_parameters(parts, _find_parameter, secret=["password"], examples="socket, ssl-mode or ssl-ca")
     other_password = parameters.pop("password", "") or environment.get("MYSQL_PWD", "")
     server = parts.netloc.rpartition("@")[2]
     is_socket = unquote(server).startswith("/")  # as dj-database-url writes it
@@ -95,18 +90,8 @@ def _split(dsn: str) -> tuple[SplitResult, int]:
     return parts, port or PORT
 
 
-def _parse_parameters(query: str) -> dict[str, str]:
-    parameters = {}
-    for written, value in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):
-        name = re.sub(r"[-_]", "", written.lower())
-        if name in _PARAMETERS:
-            parameters[_PARAMETERS[name]] = value
-        elif not _IGNORED.fullmatch(name):
-            # After a password, this may be the rest of it.
-            shown = "a parameter" if "password" in parameters else f"the parameter {written!r}"
-            remedy = "use only socket, ssl-mode, ssl-ca, ssl-cert and ssl-key, and write & within a value as %26"
-            raise _refuse(f"has {shown}, which is not supported", remedy)
-    return parameters
+def _find_parameter(written: str) -> str | None:
+    return _PARAMETERS.get(simplify(written))
 
 
 def _choose_tls_mode(parameters: Mapping[str, str], *, is_local: bool) -> str:

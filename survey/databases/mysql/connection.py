@@ -1,6 +1,7 @@
 """A connection that can only read. This is the only module that knows the driver.
 
-Each statement is a transaction of its own, and waits for a lock only briefly. All values arrive as bytes.
+Outside a snapshot, each statement is a transaction of its own. It waits for a lock only briefly. All values arrive as
+bytes.
 """
 
 import ssl

@@ -2,9 +2,11 @@
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Literal
 
 from garbagetruck.survey.databases.batches import UNKNOWN_COLUMNS, group_by_table
+from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column, spell_definitions
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.databases.mysql.address import Address, parse_address
 from garbagetruck.survey.databases.mysql.catalog import Table, describe_tables
@@ -16,6 +18,7 @@ from garbagetruck.survey.databases.mysql.connection import (
     ServerError,
     quote,
 )
+from garbagetruck.survey.databases.mysql.definitions import fetch_definitions
 from garbagetruck.survey.databases.mysql.replicas import wait_for_replica
 from garbagetruck.survey.databases.mysql.rights import require_whole_database
 from garbagetruck.survey.databases.mysql.tables import JOINED_BYTES_MAX, TableReader
@@ -63,14 +66,16 @@ class MysqlDatabase:
             if not table.fields:
                 names = [UNKNOWN_COLUMNS]
             columns += [Column(self.title, "", table.name, each) for each in names]
-        return columns
+        return [*columns, make_definitions_column(self.title)]
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
         tables = self._describe_tables()
+        definitions = fetch_definitions(self._connection, self._name) if any(map(is_definitions, columns)) else []
+        columns = [each for each in columns if not is_definitions(each)]
         for column in columns:
             if column.table not in tables or column.name not in tables[column.table].fields:
                 problem = f"the server cannot open {column.label} of {self.title}"
-                remedy = "try again after a migration, and otherwise repair the table or add it to `ignore`"
+                remedy = "try again after a migration, and otherwise repair or drop the table"
                 raise SurveyError(Failure.NOT_FOUND, problem, remedy)
         # Keys must read back as they were written: also a zero date, and the hour that a change of clocks repeats.
         self._connection.fetch(f"SET sql_mode = '', time_zone = '+00:00', group_concat_max_len = {JOINED_BYTES_MAX}")
@@ -78,13 +83,15 @@ class MysqlDatabase:
         for wanted in group_by_table(columns):
             reader = TableReader(self._connection, tables[wanted[0].table], wanted)
             try:
-                yield from (each for each in reader.read() if each.values)
+                with closing(reader.read()) as texts:
+                    yield from (each for each in texts if each.values)
             except ServerError as error:
                 subject = f"the table {wanted[0].table_label} of {self.title}"
                 raise ServerError(subject, error.code, error.message) from error
             if reader.has_used_key:
                 in_ranges.append(wanted[0])
         self._require_same_keys(in_ranges, tables)
+        yield from spell_definitions(self.title, definitions)
 
     def run_query(self, query: str) -> Iterator[bytes]:
         query = query.strip().rstrip(";")

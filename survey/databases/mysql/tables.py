@@ -1,17 +1,18 @@
-"""Reads a table in ranges of its primary key, each in a statement of its own.
+"""Reads a table in ranges of its primary key, each in a statement of its own and all in one snapshot.
 
 Each range begins where the last one ended, and the first and the last are open. So every row lies in one of them,
 however the bounds were chosen. The server joins a range's text, which saves the driver's work for each row. Since
 GROUP_CONCAT cuts its result short without an error, a result counts only if it has exactly the length of its values.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 
 from garbagetruck.survey.databases.batches import add_up, join_text, take_batch
 from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.databases.mysql.catalog import Field, Table
 from garbagetruck.survey.databases.mysql.connection import Connection, quote
+from garbagetruck.survey.databases.mysql.snapshots import keeping_snapshot, release_locks
 from garbagetruck.survey.rules.columns import SEPARATOR, Column, Text, spell_binary
 
 ROWS_FIRST = 1000
@@ -35,17 +36,21 @@ class TableReader:
         self.has_used_key = False
         """True once the table has taken more than one range."""
 
-    def read(self) -> Iterator[Text]:
+    def read(self) -> Generator[Text]:
         """Yield all values. A table without a key takes one statement, however large it is."""
-        key = self._table.key
-        if not key:
+        if not self._table.key:
             yield from self._stream(self._columns, "TRUE")
             return
+        with keeping_snapshot(self._connection):
+            yield from self._read_ranges(self._table.key)
+
+    def _read_ranges(self, key: Sequence[Field]) -> Iterator[Text]:
         after, rows = "TRUE", ROWS_FIRST
         while True:
             bound = self._find_bound(after, rows)
             condition = f"{after} AND {_compare(key, bound, '<', '<=')}" if bound else after
             texts, size = self._join(condition)
+            release_locks(self._connection)
             fitting = max(1, min(rows * TEXT_BYTES // max(size, 1), rows * GROWTH_MAX, ROWS_MAX))
             if size > JOINED_BYTES_MAX and rows > 1:
                 rows = fitting
@@ -53,6 +58,7 @@ class TableReader:
             yield from texts
             joined = {each.column for each in texts}
             yield from self._stream([each for each in self._columns if each not in joined], condition)
+            release_locks(self._connection)
             if not bound:
                 return
             self.has_used_key = True

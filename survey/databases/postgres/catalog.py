@@ -1,8 +1,8 @@
 """Lists the tables and columns that can hold text, with what the role may do with them. It locks no table.
 
 A column belongs to the table that defines it, and has the rows of that table's partitions and heirs, as it has in a
-query of the application. Views have no rows of their own, and those of a foreign table lie in another database, so
-neither is listed. But a foreign table that is a partition is read with its root.
+query of the application. Such a query leaves out a partition that is being detached, so that counts as a table by
+itself. Views are not listed, because they have no rows of their own.
 """
 
 from dataclasses import dataclass
@@ -16,9 +16,10 @@ _TYPES = "SELECT oid, typname, typtype::text, typcategory::text, typbasetype, ty
 _TABLES = """
 WITH RECURSIVE family (root, member) AS (
     SELECT oid, oid FROM pg_catalog.pg_class
-    WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND NOT relispartition AND oid >= 16384
+    WHERE relkind IN ('r', 'p', 'm', 'f') AND relpersistence <> 't' AND oid >= 16384
+        AND (NOT relispartition OR oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE {is_leaving}))
     UNION
-    SELECT root, inhrelid FROM family JOIN pg_catalog.pg_inherits ON inhparent = member
+    SELECT root, inhrelid FROM family JOIN pg_catalog.pg_inherits ON inhparent = member WHERE NOT {is_leaving}
 ), families AS (
     SELECT root,
         pg_catalog.array_agg(member ORDER BY member) AS members,
@@ -45,8 +46,8 @@ WHERE nspname <> 'information_schema'
 ORDER BY nspname, relname"""
 _COLUMNS = """
 SELECT attrelid, attname, atttypid, pg_catalog.has_column_privilege(attrelid, attnum, 'SELECT')
-FROM pg_catalog.pg_attribute
-WHERE attrelid = ANY ($1::pg_catalog.oid[]) AND attnum > 0 AND NOT attisdropped AND attinhcount = 0
+FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class c ON c.oid = attrelid
+WHERE attrelid = ANY ($1::pg_catalog.oid[]) AND attnum > 0 AND NOT attisdropped AND (attinhcount = 0 OR relispartition)
 ORDER BY attrelid, attnum"""
 
 
@@ -99,6 +100,11 @@ def quote(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
+def write_is_leaving(server: Server) -> str:
+    """Return SQL for whether a row of `pg_inherits` is that of a partition that is being detached."""
+    return "inhdetachpending" if server.version >= 14 else "false"  # noqa: PLR2004  # which added CONCURRENTLY
+
+
 async def list_tables(server: Server) -> list[Table]:
     """Return the tables that have a column that can hold text."""
     return await retry_conflicts(lambda: _read_catalog(server))
@@ -107,7 +113,7 @@ async def list_tables(server: Server) -> list[Table]:
 async def _read_catalog(server: Server) -> list[Table]:
     async with server.transaction(isolation="snapshot") as connection:
         types = {row[0]: Type(*row) for row in await connection.fetch(_TYPES)}
-        rows = {row["oid"]: row for row in await connection.fetch(_TABLES)}
+        rows = {row["oid"]: row for row in await connection.fetch(_TABLES.format(is_leaving=write_is_leaving(server)))}
         attributes = await connection.fetch(_COLUMNS, list(rows))
     forms = {oid: choose_form(types, oid) for oid in {each["atttypid"] for each in attributes}}
     fields: dict[int, list[Field]] = {}

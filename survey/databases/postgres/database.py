@@ -9,12 +9,14 @@ from typing import Literal
 import asyncpg
 
 from garbagetruck.storage.postgres.address import Address
+from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column
 from garbagetruck.survey.databases.postgres import catalog
 from garbagetruck.survey.databases.postgres.background import Background, Outlet
 from garbagetruck.survey.databases.postgres.catalog import Table
+from garbagetruck.survey.databases.postgres.definitions import read_definitions
 from garbagetruck.survey.databases.postgres.large_objects import LargeObjects
 from garbagetruck.survey.databases.postgres.query import QUERY_REMEDY, run_query
-from garbagetruck.survey.databases.postgres.replica import wait_for_replay
+from garbagetruck.survey.databases.postgres.replica import check_subscriptions, wait_for_replay
 from garbagetruck.survey.databases.postgres.rights import check_rights
 from garbagetruck.survey.databases.postgres.server import Server, retry_conflicts
 from garbagetruck.survey.databases.postgres.tables import SMALL_TABLES_MAX, TableChangedError, TableReader, glance
@@ -27,6 +29,7 @@ READINGS_MAX = 3
 _CHANGES = (TableChangedError, asyncpg.SyntaxOrAccessError, asyncpg.InvalidSchemaNameError)
 """What a statement raises if the table is no longer as the catalog described it."""
 _AFTER_MIGRATION = "try again when the migration has ended"
+_REPAIR = "make sure that the role can SELECT from it; a foreign table needs a USER MAPPING for the role"
 
 
 class PostgresDatabase:
@@ -51,6 +54,7 @@ class PostgresDatabase:
         self._background.run(self._server.identify)
         with self._server.explain_errors("the state of replication", "name the primary in the address"):
             self._background.run(partial(wait_for_replay, self._server))
+            self._background.run(partial(check_subscriptions, self._server))
 
     def list_columns(self) -> list[Column]:
         with self._server.explain_errors("the catalog"):
@@ -58,7 +62,7 @@ class PostgresDatabase:
             columns = [field.column for table in tables for field in table.fields]
             if self._background.run(self._large_objects.exist):
                 columns.append(self._large_objects.column)
-        return columns
+        return [*columns, make_definitions_column(self.title)]
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
         return self._background.stream(partial(self._read, columns))
@@ -74,13 +78,19 @@ class PostgresDatabase:
             await retry_conflicts(partial(run_query, self._server, query, outlet))
 
     async def _read(self, columns: Sequence[Column], outlet: Outlet[Text]) -> None:
+        await self._read_rows([each for each in columns if not is_definitions(each)], outlet)
+        if any(map(is_definitions, columns)):
+            with self._server.explain_errors("the definitions", _AFTER_MIGRATION):
+                await retry_conflicts(partial(read_definitions, self._server, outlet))
+
+    async def _read_rows(self, columns: Sequence[Column], outlet: Outlet[Text]) -> None:
         with self._server.explain_errors("the catalog"):
             tables = await self._check_columns(columns)
         for labels in batched(dict.fromkeys(column.table_label for column in columns), SMALL_TABLES_MAX, strict=False):
             with self._server.explain_errors(labels[0]):
                 glances = await glance(self._server, [tables[each] for each in labels if each in tables], outlet)
             for label in labels:
-                with self._server.explain_errors(label, "mend the table, or list it in `ignore`"):
+                with self._server.explain_errors(label, _REPAIR):
                     if table := tables.get(label):
                         await self._read_table(table, outlet, glances.get(table.oid))
                     else:
@@ -120,4 +130,4 @@ class PostgresDatabase:
                 problem = f"{table.label} in {self.title} has been replaced, or lost a partition, during the survey"
                 raise SurveyError(Failure.REFUSED, problem, _AFTER_MIGRATION)
         problem = f"{table.label} in {self.title} has been rewritten {READINGS_MAX} times while it was read"
-        raise SurveyError(Failure.REFUSED, problem, f"{_AFTER_MIGRATION}, or list it in `ignore`")
+        raise SurveyError(Failure.REFUSED, problem, _AFTER_MIGRATION)

@@ -6,11 +6,14 @@ need no right:
 - It has replayed a commit that is later than the call. This trusts that the clocks of both servers agree.
 - The primary is idle. The receiver has had nothing new for longer than `wal_receiver_timeout`, after which it would
   have given up if the primary had not answered.
+
+A logical replica gives no such proof. It counts if its subscriptions are running, and have copied all their tables.
 """
 
 import asyncio
 from dataclasses import dataclass
 
+from garbagetruck.survey.databases.postgres.catalog import quote
 from garbagetruck.survey.databases.postgres.server import FOR_OWN_STATEMENTS, Server
 from garbagetruck.survey.errors import Failure, SurveyError
 
@@ -26,6 +29,12 @@ _PROGRESS = """SELECT date_part('epoch', clock_timestamp()),
     (SELECT pid FROM pg_stat_wal_receiver),
     (SELECT setting::float8 / 1000 FROM pg_settings WHERE name = 'wal_receiver_timeout'),
     pg_is_wal_replay_paused()"""
+# PostgreSQL 13 hides a subscription's oid, so this goes by its name, which one in another database may have, too.
+_STALLED_SUBSCRIPTION = """SELECT subname FROM pg_subscription
+    WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND (NOT subenabled OR subname IN (
+        SELECT subname FROM pg_stat_subscription GROUP BY subid, subname
+        HAVING count(received_lsn) FILTER (WHERE relid IS NULL) = 0
+            OR subid IN (SELECT srsubid FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r'))))"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +70,16 @@ async def wait_for_replay(server: Server) -> None:
             raise SurveyError(Failure.REFUSED, problem, "check the replication, or name the primary in the address")
         await asyncio.sleep(POLL_S)
         before, progress = progress, await _read_progress(server)
+
+
+async def check_subscriptions(server: Server) -> None:
+    """Raise `SurveyError` if the database is a logical replica that is known to lack rows."""
+    async with server.transaction(FOR_OWN_STATEMENTS) as connection:
+        name = await connection.fetchval(_STALLED_SUBSCRIPTION)
+    if name:
+        problem = f"the subscription {quote(name)} of {server.title} is disabled, not connected or still copying"
+        remedy = "get it running, drop it if it is no longer needed, or name the publisher in the address"
+        raise SurveyError(Failure.REFUSED, problem, remedy)
 
 
 def _has_later_commit(first: _Progress, progress: _Progress) -> bool:

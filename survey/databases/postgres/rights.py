@@ -32,7 +32,7 @@ def check_rights(server: Server, tables: Sequence[Table], *, lacks_large_objects
         raise SurveyError(Failure.PERMISSION, problem, f"run this as an administrator: {' '.join(statements)}")
     if unlogged := [each for each in tables if each.is_only_on_primary]:
         problem = f"{server.title} is a replica, which lacks the unlogged rows of {_list_labels(unlogged)}"
-        raise SurveyError(Failure.REFUSED, problem, "name the primary in the address, or list them in `ignore`")
+        raise SurveyError(Failure.REFUSED, problem, "name the primary in the address")
 
 
 def _list_forbidden_columns(table: Table) -> list[str]:

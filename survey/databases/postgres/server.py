@@ -51,6 +51,7 @@ _LOST = (
     asyncpg.TooManyConnectionsError,
     asyncpg.IdleInTransactionSessionTimeoutError,
     asyncpg.InterfaceError,
+    asyncpg.InternalClientError,  # the server's last message has come between two statements
 )
 _EXPLANATIONS: tuple[tuple[Any, Failure, str], ...] = (
     (asyncpg.ClientConfigurationError, Failure.SETTINGS, "check the address"),
@@ -135,7 +136,7 @@ class Server:
             reason = getattr(error, "message", None) or str(error) or "the server does not answer"
             known = ((failure, advice) for kind, failure, advice in _EXPLANATIONS if isinstance(error, kind))
             failure, remedy = next(known, (Failure.REFUSED, remedy))
-            if not isinstance(error, asyncpg.PostgresError) and "; " in reason:
+            if not isinstance(error, asyncpg.PostgresError | asyncpg.InternalClientError) and "; " in reason:
                 reason, _, remedy = reason.partition("; ")  # the pool knows better
             raise SurveyError(failure, f"cannot read {where}: {reason}", remedy) from error
 

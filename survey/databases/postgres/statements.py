@@ -3,7 +3,7 @@
 # ruff: noqa: S608  # names are quoted, and everything else is a number or a constant
 
 from garbagetruck.storage.postgres.pool import quote_literal
-from garbagetruck.survey.databases.postgres.catalog import Table, quote
+from garbagetruck.survey.databases.postgres.catalog import Table, quote, write_is_leaving
 from garbagetruck.survey.databases.postgres.server import Server
 from garbagetruck.survey.databases.postgres.values import write_aggregate, write_size, write_value
 
@@ -80,7 +80,8 @@ class Statements:
             heirs = [each for each in members if each != self._table.oid]
             is_same += f""" AND {_list(heirs)} = ARRAY(
                 SELECT DISTINCT inhrelid FROM pg_inherits JOIN pg_class ON oid = inhrelid
-                WHERE inhparent = ANY ({_list(members)}) AND relpersistence <> 't' ORDER BY 1)"""
+                WHERE inhparent = ANY ({_list(members)}) AND relpersistence <> 't'
+                    AND NOT {write_is_leaving(self._server)} ORDER BY 1)"""
         sizes = ", ".join(f"pg_relation_size({each}::oid)" for each in members)
         return f"{is_same}, concat_ws(' ', VARIADIC ARRAY[{sizes}]), pg_current_snapshot()::text"
 

@@ -25,6 +25,8 @@ def find_file(dsn: str) -> Path:
     if bare in ("", ":memory:") or "\0" in name:
         raise SurveyError(Failure.SETTINGS, "the SQLite address names no file", "write sqlite:FILE")
     relative, absolute = _make_absolute(bare), _make_absolute(f"/{bare}")
+    if "=" in written and not (is_visible_file(relative) or is_visible_file(absolute)):  # it may have a password
+        raise SurveyError(Failure.SETTINGS, "the SQLite address names no file that exists", "write only sqlite:FILE")
     slashes = len(name) - len(bare)
     if slashes == 2:  # noqa: PLR2004  # what follows would be a host, perhaps with a password
         shown = "FILE" if "@" in bare else bare

@@ -14,6 +14,7 @@ from garbagetruck.survey.databases.batches import UNKNOWN_COLUMNS, Row
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 _INDEX_PARTS = ("_data", "_idx", "_docsize", "_config", "_segments", "_segdir", "_stat", "_node", "_parent")
 """The tables in which FTS and R*Tree keep only their indexes, which still have the words of deleted rows."""
+_COLLATIONS = ("BINARY", "NOCASE", "RTRIM")
 _NUMBER_TYPES = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC|BOOL|DATE|TIME", re.IGNORECASE)
 
 
@@ -21,11 +22,20 @@ class Table(NamedTuple):
     """How to read a table."""
 
     key: list[tuple[str, str]]
-    """The columns that order its rows, each with its collation. Empty if other columns hide all names of the rowid."""
+    """The columns that order its rows, each with its collation. Empty if the table must be read in one go."""
     is_renumbered: bool
     """True if a VACUUM may change the keys."""
     numbers: set[str]
     """The columns that are meant for numbers. They can hold text all the same."""
+
+
+def quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def list_definitions(connection: sqlite3.Connection) -> list[bytearray]:
+    """Return the statements that have created the tables, views and triggers."""
+    return [sql for (sql,) in connection.execute("SELECT sql FROM sqlite_schema WHERE type <> 'index'")]
 
 
 def list_columns(connection: sqlite3.Connection) -> Iterator[tuple[str, str]]:
@@ -36,13 +46,14 @@ def list_columns(connection: sqlite3.Connection) -> Iterator[tuple[str, str]]:
         if kind == "view" or table.startswith("sqlite_") or (kind == "shadow" and table.endswith(_INDEX_PARTS)):
             continue
         if kind == "virtual":
-            if not any(each.startswith(f"{table}_") for each in names) and not _has_module(connection, table):
+            if not any(each.startswith(f"{table}_") for each in names) and not _can_select(connection, "*", table):
                 yield table, UNKNOWN_COLUMNS
             continue
         has_key_index = bool(_list_key_index(connection, table))
+        unknown = _list_incomputable_columns(connection, table)
         for name, declared, is_in_key in _list_all_columns(connection, table):
             is_rowid = is_in_key and not has_key_index
-            if not (is_rowid or (is_strict and _NUMBER_TYPES.search(declared))):
+            if not (is_rowid or name in unknown or (is_strict and _NUMBER_TYPES.search(declared))):
                 yield table, name
 
 
@@ -51,7 +62,10 @@ def describe_table(connection: sqlite3.Connection, table: str) -> Table:
     numbers = {name for name, declared, _ in columns if _NUMBER_TYPES.search(declared)}
     index = _list_key_index(connection, table)
     if index and _ask(connection, "SELECT 1 FROM pragma_table_list(?) WHERE wr", table):
-        return Table(index, is_renumbered=False, numbers=numbers)
+        foreign = {collation for _, collation in index if collation.upper() not in _COLLATIONS}
+        for collation in foreign:  # SQLite opens the table only if it has them, but a plain scan compares nothing
+            connection.create_collation(collation, lambda *_: 0)
+        return Table([] if foreign else index, is_renumbered=False, numbers=numbers)
     if not index and (rowid := [(name, "BINARY") for name, _, is_in_key in columns if is_in_key]):
         return Table(rowid, is_renumbered=False, numbers=numbers)
     taken = {name.lower() for name, _, _ in columns}
@@ -70,9 +84,15 @@ def _list_key_index(connection: sqlite3.Connection, table: str) -> list[Row]:
     return _ask(connection, query, table)
 
 
-def _has_module(connection: sqlite3.Connection, table: str) -> bool:
+def _list_incomputable_columns(connection: sqlite3.Connection, table: str) -> list[str]:
+    """Return the columns that store nothing, and whose values only a function of the application can compute."""
+    virtual = _ask(connection, "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 2", table)
+    return [name for (name,) in virtual if not _can_select(connection, quote(name), table)]
+
+
+def _can_select(connection: sqlite3.Connection, values: str, table: str) -> bool:
     try:
-        _list_all_columns(connection, table)
+        connection.execute(f"SELECT {values} FROM {quote(table)} LIMIT 0")  # noqa: S608  # all is quoted
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
             raise

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Literal
 
 from garbagetruck.survey.databases.batches import group_by_table
+from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column, spell_definitions
 from garbagetruck.survey.databases.interface import TEXT_BYTES, Database
 from garbagetruck.survey.databases.sqlite import catalog
 from garbagetruck.survey.databases.sqlite.address import find_file, spell_address
-from garbagetruck.survey.databases.sqlite.tables import Position, quote, read_batch
+from garbagetruck.survey.databases.sqlite.tables import Position, read_batch
 from garbagetruck.survey.databases.sqlite.transactions import run_transaction
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import Column, Text
@@ -23,7 +24,7 @@ COLUMNS_MAX = 1000
 
 _MISTAKES = {"SQLITE_ERROR", "SQLITE_AUTH", "SQLITE_READONLY", "SQLITE_MISMATCH", "SQLITE_TOOBIG"}
 _READING = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
-_IGNORE = "if no file's name can stand there, add it to `ignore`"
+_AFTER_MIGRATION = "try again after a migration; if it stays so, name a copy of the file that lacks this table"
 
 
 def open_sqlite(dsn: str) -> Database:
@@ -53,21 +54,24 @@ class SqliteDatabase:
 
     def list_columns(self) -> list[Column]:
         found = self._run(lambda connection: list(catalog.list_columns(connection)))
-        return [Column(self.title, "", table, name) for table, name in found]
+        return [*(Column(self.title, "", table, name) for table, name in found), make_definitions_column(self.title)]
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
-        tables = [part for each in group_by_table(columns) for part in batched(each, COLUMNS_MAX, strict=False)]
+        in_tables = [each for each in columns if not is_definitions(each)]
+        tables = [part for each in group_by_table(in_tables) for part in batched(each, COLUMNS_MAX, strict=False)]
         done, position = 0, None
         while done < len(tables):
             texts, done, position = self._run(partial(self._read_on, tables=tables, done=done, position=position))
             yield from texts
+        if any(map(is_definitions, columns)):
+            yield from spell_definitions(self.title, self._run(catalog.list_definitions))
 
     def run_query(self, query: str) -> Iterator[bytes]:
         # The result is fetched whole, so that the application's writers do not wait for its consumer.
         yield from self._run(partial(self._fetch_values, query=query))
 
     def quote(self, name: str) -> str:
-        return quote(name)
+        return catalog.quote(name)
 
     def close(self) -> None:
         """Do nothing, since nothing stays open."""
@@ -85,7 +89,7 @@ class SqliteDatabase:
                 if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:  # the upper bits only add detail
                     raise
                 problem = f"the table {tables[done][0].table_label} of {self._path} cannot be read: {error}"
-                raise SurveyError(Failure.REFUSED, problem, f"try again after a migration; {_IGNORE}") from error
+                raise SurveyError(Failure.REFUSED, problem, _AFTER_MIGRATION) from error
             texts += batch.texts
             size += batch.size
             position = batch.position

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from garbagetruck.survey.databases.batches import Row, add_up, join_text, take_batch
 from garbagetruck.survey.databases.interface import TEXT_BYTES
-from garbagetruck.survey.databases.sqlite.catalog import Table, describe_table
+from garbagetruck.survey.databases.sqlite.catalog import Table, describe_table, quote
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import HEXADECIMAL_BYTES_MAX, SEPARATOR, Column, Text, spell_binary
 
@@ -33,10 +33,6 @@ class Batch(NamedTuple):
     size: int
     position: Position | None
     """None at the end of the table."""
-
-
-def quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def read_batch(connection: sqlite3.Connection, columns: Sequence[Column], position: Position | None) -> Batch:

@@ -245,7 +245,14 @@ def test_bad_input_gets_its_exit_code_and_a_remedy(flags, exits, remedy):
         f"--folder media --database postgresql://ann:my {SECRET}@127.0.0.1/app",
     ],
 )
-@pytest.mark.parametrize("address", [f"postgresql://ann:a@{SECRET}@HOST/app", f"mysql://HOST/app?password={SECRET}"])
+@pytest.mark.parametrize(
+    "address",
+    [
+        f"postgresql://ann:a@{SECRET}@HOST/app",
+        f"mysql://HOST/app?password={SECRET}",
+        f"postgresql://HOST/app;Pwd={SECRET}",
+    ],
+)
 def test_no_error_shows_a_password(flags, address, closed_port):
     words = shlex.split(flags.replace("DSN", address.replace("HOST", f"127.0.0.1:{closed_port}")))
     ran = CliRunner().invoke(app, ["scan", *words], catch_exceptions=False)

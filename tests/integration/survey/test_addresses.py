@@ -96,6 +96,8 @@ def test_dots_after_a_link_lead_where_the_system_leads(here):
         ("host=localhost password=hunter2", "postgresql://"),
         ("u:hunter2@tcp(localhost)/app", "mysql://"),
         ("sqlite://u:hunter2@localhost/app", "two slashes"),
+        ("sqlite:app.db;Password=hunter2", "names no file"),
+        ("sqlite://app.db;Password=hunter2", "names no file"),
         ("mysql:host=localhost;password=hunter2", "not valid"),
         ("mysql://u:hunter2/x@localhost/app", "%2F"),
         ("mysql://u:12/hunter2@localhost/app", "%2F"),
@@ -104,7 +106,7 @@ def test_dots_after_a_link_lead_where_the_system_leads(here):
         ("mysql://u:[hunter2]@localhost/app", "%5B"),
         ("mysql://localhost/app?password=a&hunter2", "%26"),
         ("mysql://u:hunter2@localhost", "names no database"),
-        ("mysql://u:hunter2@localhost/app?ssl_verify_cert=1", "ssl_verify_cert"),
+        ("mysql://u:hunter2@localhost/app?pool=5&ssl_verify_cert=1", "parameter number 2"),
         ("mysql://u:hunter2@localhost/app?ssl-mode=on", "VERIFY_IDENTITY"),
         ("mysql://u:hunter2@localhost/app?ssl-mode=VERIFY_CA", "ssl-ca=FILE"),
         ("mysql://u:hunter2@localhost/app?ssl-mode=PREFERRED&ssl-ca=ca.pem", "VERIFY_IDENTITY"),
@@ -114,6 +116,32 @@ def test_dots_after_a_link_lead_where_the_system_leads(here):
 def test_wrong_address_gets_advice_without_its_password(dsn, advice):
     with failing(Failure.SETTINGS, advice) as raised:
         parse_address(dsn, {}) if dsn.startswith("mysql:") else open_database(dsn)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "mysql"])
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "/app?Password=hunter2&unknown=1",
+        "/app?pwd=hunter2",
+        "/app?hunter2",
+        "/app?user=u&amp;password=hunter2",
+        "/app?user=u;password=hunter2",
+        "/app?user=u?password=hunter2",
+        "/app?password=a&hunter2=b",
+        "/app?options=-cwork_mem=1;password=hunter2",
+        "/hunter2?socket=a@localhost/app",
+        "/app;user=u;password=hunter2",
+        "/app password=hunter2",
+        "/app&password=hunter2",
+        "/app#pwd=hunter2",
+        ";password=hunter2/app",
+    ],
+)
+def test_password_in_an_odd_place_is_refused_and_not_shown(scheme, rest, closed_port):
+    with failing(Failure.SETTINGS) as raised:
+        open_database(f"{scheme}://u@127.0.0.1:{closed_port}{rest}")
     assert "hunter2" not in str(raised.value)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.survey.databases.mysql import tables
 from garbagetruck.survey.errors import Failure
-from tests.integration.survey.reading import collect, failing, opened, read_all
+from tests.integration.survey.reading import collect, failing, list_mentioned, opened, read_all
 
 NUMBERS = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60) SELECT i FROM n) AS n"
 NAMES = sorted(b"%d.jpg" % each for each in range(1, 61))
@@ -42,6 +42,7 @@ def test_every_type_of_text_arrives_as_utf8(mysql, key):
         "CREATE TABLE gone (a TEXT)",
         "CREATE VIEW broken AS SELECT * FROM gone",
         "DROP TABLE gone",
+        f"GRANT SHOW VIEW ON * TO {mysql.user}",
     )
     assert read_all(mysql.dsn) == {
         "t.western": ["€ü.jpg".encode()],
@@ -153,18 +154,26 @@ def test_migration_runs_between_ranges_and_no_row_is_missed(mysql):
     with opened(mysql.dsn) as database:
         texts = database.read(database.list_columns())
         first = next(texts)
-        mysql.run("SET lock_wait_timeout = 10", "ALTER TABLE t ADD b INT FIRST, FORCE", "UPDATE t SET b = 1")
+        mysql.run("SET lock_wait_timeout = 10", "ALTER TABLE t ADD INDEX (a(5))", "UPDATE t SET a = 'b'")
         assert collect([first, *texts]) == {"t.a": NAMES}
 
 
-@pytest.mark.parametrize("change", ["ALTER TABLE t MODIFY i VARCHAR(9)", "ALTER TABLE t DROP a", "DROP TABLE t"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE t MODIFY i VARCHAR(9)",
+        "ALTER TABLE t DROP a",
+        "DROP TABLE t",
+        "INSERT INTO u SELECT * FROM t; RENAME TABLE t TO old, u TO t",
+    ],
+)
 @pytest.mark.usefixtures("short_ranges")
 def test_migration_that_may_hide_rows_voids_the_reading(mysql, change):
-    mysql.run(f"CREATE TABLE t (i INT PRIMARY KEY, a TEXT) SELECT i, 'a' AS a FROM {NUMBERS}")
+    mysql.run(f"CREATE TABLE t (i INT PRIMARY KEY, a TEXT) SELECT i, 'a' AS a FROM {NUMBERS}", "CREATE TABLE u LIKE t")
     with opened(mysql.dsn) as database:
-        texts = database.read(database.list_columns())
+        texts = database.read(database.list_columns()[:1])
         next(texts)
-        mysql.run(change)
+        mysql.run(*change.split(";"))
         with failing(Failure.UNREACHABLE, "migration"):
             list(texts)
 
@@ -230,3 +239,38 @@ def test_query_can_only_read_even_with_all_rights(mysql, query):
         with failing(Failure.SETTINGS):
             list(database.run_query(query))
         assert collect(database.read(database.list_columns())) == {"t.a": [b"a.jpg"]}
+
+
+def test_definitions_mention_files_and_a_hidden_view_is_refused(mysql):
+    mysql.run(
+        "CREATE TABLE users (avatar VARCHAR(40) DEFAULT 'it''s é.jpg', raw VARBINARY(40) DEFAULT 'binary.jpg')",
+        "CREATE VIEW seen AS SELECT 'view.jpg' AS name",
+        "CREATE TRIGGER fill BEFORE INSERT ON users FOR EACH ROW SET NEW.avatar = 'trigger.jpg'",
+        f"GRANT TRIGGER ON * TO {mysql.user}",
+    )
+    with failing(Failure.PERMISSION, "view `seen`") as raised:
+        read_all(mysql.dsn)
+    mysql.run(raised.value.remedy.partition(": ")[2])
+    paths = {"it's é.jpg", "binary.jpg", "view.jpg", "trigger.jpg"}
+    assert list_mentioned(mysql.dsn, *paths, "absent.jpg") == paths
+
+
+def test_view_of_another_database_is_read(mysql):
+    mysql.run(
+        f"CREATE DATABASE {mysql.name}_shared",
+        f"CREATE TABLE {mysql.name}_shared.t SELECT 'a.jpg' AS name",
+        "CREATE TABLE own SELECT 1 AS id",
+        f"CREATE VIEW t AS SELECT far.name FROM own, {mysql.name}_shared.t AS far",
+        f"GRANT SHOW VIEW ON * TO {mysql.user}",
+    )
+    assert read_all(mysql.dsn) == {"t.name": [b"a.jpg"]}
+
+
+@pytest.mark.usefixtures("short_ranges")
+def test_row_whose_key_changes_is_not_missed(mysql):
+    mysql.run(f"CREATE TABLE t (i INT PRIMARY KEY) SELECT i, CONCAT(i, '.jpg') AS name FROM {NUMBERS}")
+    with opened(mysql.dsn) as database:
+        texts = database.read(database.list_columns())
+        first = next(texts)
+        mysql.run("UPDATE t SET i = -i", "SET lock_wait_timeout = 1", "ALTER TABLE t COMMENT 'not held up'")
+        assert collect([first, *texts])["t.name"] == NAMES

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.errors import Failure
-from tests.integration.survey.reading import collect, failing, opened, read_all
+from tests.integration.survey.reading import collect, failing, list_mentioned, opened, read_all
 
 ROWS = 600
 NUMBERS = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS})"
@@ -185,6 +185,31 @@ def test_applications_own_collation_is_not_needed(app, dsn):
     app.create_collation("own", lambda one, other: (one > other) - (one < other))
     app.executescript("CREATE TABLE t (a TEXT COLLATE own UNIQUE, b INT COLLATE own); INSERT INTO t VALUES ('a', 'b')")
     assert read_all(dsn) == {"t.a": [b"a"], "t.b": [b"b"]}
+
+
+def test_key_with_the_applications_own_collation_is_not_needed(app, dsn):
+    app.create_collation("own", lambda one, other: (one < other) - (one > other))
+    app.executescript(f"""
+        CREATE TABLE t (name TEXT COLLATE own PRIMARY KEY, padding) WITHOUT ROWID;
+        {NUMBERS} INSERT INTO t SELECT i || '.jpg', {PADDING} FROM n;
+    """)
+    assert read_all(dsn)["t.name"] == NAMES
+
+
+def test_applications_own_function_is_not_needed(app, dsn):
+    app.create_function("own", 1, str.upper, deterministic=True)
+    app.executescript("CREATE TABLE t (a, b AS (own(a)), c AS (own(a)) STORED); INSERT INTO t VALUES ('a')")
+    assert read_all(dsn) == {"t.a": [b"a"], "t.c": [b"A"]}
+
+
+def test_definitions_mention_files(app, dsn):
+    app.executescript("""
+        CREATE TABLE users (avatar DEFAULT 'it''s é.jpg', banner DEFAULT "quoted.jpg");
+        CREATE VIEW seen AS SELECT 'view.jpg';
+        CREATE TRIGGER fill AFTER INSERT ON users BEGIN UPDATE users SET avatar = 'trigger.jpg'; END;
+    """)
+    paths = {"it's é.jpg", "quoted.jpg", "view.jpg", "trigger.jpg"}
+    assert list_mentioned(dsn, *paths, "absent.jpg") == paths
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ READER = """
 import sys
 from garbagetruck.survey.databases.opening import open_database
 database = open_database(sys.argv[1])
-print(*(text.values.decode() for text in database.read(database.list_columns())))
+print(*(text.values.decode() for text in database.read(database.list_columns()[:1])))
 """
 FILL = "CREATE TABLE t (a); INSERT INTO t VALUES ('a.jpg')"
 STATES = ["rollback journal", "closed", "open", "crashed", "copied without -shm"]

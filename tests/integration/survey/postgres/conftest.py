@@ -29,7 +29,7 @@ def binaries(request):
 @pytest.fixture(scope="session")
 def primary(binaries, servers_folder):
     folder = servers_folder / f"primary-{binaries.version}"
-    options = {"autovacuum": "off", "wal_level": "replica", "max_wal_senders": "4"}
+    options = {"autovacuum": "off", "wal_level": "logical", "max_wal_senders": "4"}
     with EmbeddedPostgres(folder, binaries, durable=False, options=options) as started:
         yield started
 

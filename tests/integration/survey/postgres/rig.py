@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 import asyncpg
 
 from garbagetruck.storage.embedded.server import HOST, USER
+from garbagetruck.survey.databases.definitions import is_definitions
 from garbagetruck.survey.databases.opening import open_database
 
 PASSWORD = "s3cret-of-a-reader"
@@ -83,8 +84,9 @@ def read_all(database):
 
 
 def collect(texts):
-    """The sorted values of each column, by its label."""
+    """The sorted values of each table's column, by its label."""
     values = defaultdict(list)
     for text in texts:
-        values[text.column.label] += filter(None, text.values.split(b"\0"))
+        if not is_definitions(text.column):
+            values[text.column.label] += filter(None, text.values.split(b"\0"))
     return {label: sorted(each) for label, each in values.items()}

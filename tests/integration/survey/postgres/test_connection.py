@@ -6,9 +6,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import asyncpg
 import pytest
 
 from garbagetruck.survey.databases.opening import open_database
+from garbagetruck.survey.databases.postgres.address import parse_address
+from garbagetruck.survey.databases.postgres.server import Server
 from garbagetruck.survey.errors import Failure, SurveyError
 from tests.integration.cleanup.pooler import pooler_of
 from tests.integration.ports import reserved_port
@@ -42,7 +45,7 @@ def test_an_address_that_does_not_work_gets_a_remedy_and_shows_no_password(rig, 
         dsn.replace(PASSWORD, f"1/{PASSWORD}"): Failure.SETTINGS,
         f"{dsn}_other": Failure.NOT_FOUND,
         f"{dsn}?sslmode=sometimes": Failure.SETTINGS,
-        f"{dsn}?pool=5": Failure.SETTINGS,
+        f"{dsn}?unknown=5": Failure.SETTINGS,
         f"{dsn}?sslmode=require": Failure.UNREACHABLE,
         rig.get_dsn(reserved_port()): Failure.UNREACHABLE,
     }.items():
@@ -52,6 +55,13 @@ def test_an_address_that_does_not_work_gets_a_remedy_and_shows_no_password(rig, 
         assert PASSWORD not in str(raised.value)
         assert raised.value.remedy
     assert threading.active_count() == threads
+
+
+def test_the_title_has_only_the_parameters_that_matter_and_are_harmless(rig):
+    title = rig.open().title
+    assert rig.open(f"{rig.get_dsn()}?serverVersion=16&charset=utf8&pool=5&encoding=unicode").title == title
+    with_options = rig.open(f"{rig.get_dsn()}?sslmode=disable&options=-c%20app.key%3Dhunter2+-csearch_path=a,b")
+    assert with_options.title == f"{title}?sslmode=disable&options=-csearch_path%3Da%2Cb"
 
 
 def test_another_machine_needs_an_sslmode(monkeypatch):
@@ -177,4 +187,11 @@ def test_a_reading_may_be_abandoned(rig, small_steps):
 def test_a_connection_that_is_lost_voids_the_reading(rig):
     with pytest.raises(SurveyError) as raised:
         list(rig.open().run_query("SELECT pg_terminate_backend(pg_backend_pid())"))
+    assert raised.value.failure is Failure.UNREACHABLE
+
+
+def test_a_connection_that_confuses_the_driver_counts_as_lost(rig):
+    server = Server(parse_address(rig.get_dsn()))
+    with pytest.raises(SurveyError, match="try again") as raised, server.explain_errors():
+        raise asyncpg.InternalClientError("cannot switch to state 15; another operation (2) is in progress")
     assert raised.value.failure is Failure.UNREACHABLE

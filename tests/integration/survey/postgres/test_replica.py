@@ -5,7 +5,7 @@ import shutil
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
@@ -142,4 +142,30 @@ def test_a_server_that_has_restarted_counts_only_after_catching_up_again(pair, s
         database.list_columns()
     assert raised.value.failure is Failure.UNREACHABLE
     pair.catch_up_while_writing(database)
-    assert [column.label for column in database.list_columns()] == ["t.key"]
+    assert [column.label for column in database.list_columns()] == ["t.key", "(schema).definitions"]
+
+
+def test_a_logical_replica_counts_only_while_its_subscription_runs(rig, primary):
+    def has_caught_up():
+        with suppress(SurveyError):
+            database.catch_up()
+            return True
+
+    rig.run("CREATE TABLE t AS SELECT 'a' AS key; CREATE PUBLICATION everything FOR ALL TABLES")
+    rig.run(f"SELECT pg_create_logical_replication_slot('{rig.name}', 'pgoutput')")
+    source = f"host={HOST} port={primary.port} user={USER} password={primary.password_file.read_text()}"
+    with Rig(primary) as copy:
+        copy.run("CREATE TABLE t (key text)")
+        copy.run(f"""CREATE SUBSCRIPTION feed CONNECTION '{source} dbname={rig.name}' PUBLICATION everything
+            WITH (create_slot = false, slot_name = '{rig.name}')""")
+        copy.callback(copy.run, "DROP SUBSCRIPTION feed")
+        database = copy.open()
+        until(has_caught_up)
+        assert read_all(database) == {"t.key": [b"a"]}
+        copy.run("ALTER SUBSCRIPTION feed DISABLE")
+        with pytest.raises(SurveyError, match='subscription "feed"'):
+            database.catch_up()
+        rig.open().catch_up()
+        copy.run(f"ALTER SUBSCRIPTION feed CONNECTION '{source} dbname=absent'; ALTER SUBSCRIPTION feed ENABLE")
+        copy.callback(copy.run, f"ALTER SUBSCRIPTION feed CONNECTION '{source} dbname={rig.name}'")
+        until(lambda: not has_caught_up())

@@ -66,4 +66,4 @@ def test_row_security_that_is_forced_on_the_owner_voids_the_reading_and_the_quer
     rig.run("ALTER TABLE t FORCE ROW LEVEL SECURITY")
     assert "row-level security" in refusal_of(rig).problem
     with pytest.raises(SurveyError, match="BYPASSRLS"):
-        list(rig.open(f"{rig.get_dsn()}?row_security=on").run_query("TABLE t"))
+        list(rig.open(f"{rig.get_dsn()}?options=-crow_security=on").run_query("TABLE t"))

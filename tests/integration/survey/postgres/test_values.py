@@ -1,12 +1,15 @@
 """Whatever can hold text is listed, and all of it is read."""
 
+import asyncpg
 import pytest
 
 from garbagetruck.survey.databases.interface import TEXT_BYTES
 from garbagetruck.survey.databases.postgres import large_objects, tables
+from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.spelling import list_spellings
 from tests.integration.survey.postgres.rig import Rig, collect, read_all
+from tests.integration.survey.reading import list_mentioned
 
 UUID = "0f8fad5b-d9cb-469f-a165-70867728950e"
 TYPES = """CREATE EXTENSION hstore; CREATE EXTENSION citext; CREATE EXTENSION ltree;
@@ -56,7 +59,7 @@ def test_every_type_that_can_hold_text_is_read(rig, has_column_grants):
     if has_column_grants:
         rig.run(f"REVOKE ALL ON t FROM {rig.name}; GRANT SELECT ({names}) ON t TO {rig.name}")
     database = rig.open()
-    assert [column.name for column in database.list_columns()] == list(samples)
+    assert [column.name for column in database.list_columns()] == [*samples, "definitions"]
     assert read_all(database) == {f"t.{name}": [each.encode() for each in want] for name, (_, want) in samples.items()}
 
 
@@ -66,9 +69,7 @@ def test_every_relation_with_rows_of_its_own_is_read(rig):
         CREATE MATERIALIZED VIEW later AS SELECT 'd' AS key WITH NO DATA;
         CREATE VIEW seen AS SELECT 'e' AS key; CREATE TEMPORARY TABLE passing AS SELECT 'f' AS key;
         CREATE SCHEMA shop; CREATE TABLE shop.photos AS SELECT 'g' AS key;
-        GRANT USAGE ON SCHEMA shop TO {rig.name}; GRANT SELECT ON shop.photos TO {rig.name};
-        CREATE FOREIGN DATA WRAPPER far; CREATE SERVER far FOREIGN DATA WRAPPER far;
-        CREATE FOREIGN TABLE elsewhere (key text) SERVER far""")
+        GRANT USAGE ON SCHEMA shop TO {rig.name}; GRANT SELECT ON shop.photos TO {rig.name}""")
     assert rig.read() == {"photos.key": [b"a"], "jobs.key": [b"b"], "feed.key": [b"c"], "shop.photos.key": [b"g"]}
 
 
@@ -91,15 +92,53 @@ def test_partitions_and_heirs_are_read_through_a_grant_on_their_root(rig, small_
     assert rig.read() == {"photos.key": keys, "media.key": [b"a", b"b"], "videos.poster": [b"c"]}
 
 
-def test_a_foreign_partition_is_read_with_its_root(rig, servers_folder):
+def test_foreign_tables_are_read_also_as_partitions_and_with_their_heirs(rig, servers_folder):
     file = servers_folder / f"{rig.name}.csv"
     file.write_text("old.jpg\n")
     file.chmod(0o644)
     rig.run(f"""CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
         CREATE TABLE photos (key text) PARTITION BY LIST (key); CREATE TABLE new PARTITION OF photos DEFAULT;
         CREATE FOREIGN TABLE old PARTITION OF photos FOR VALUES IN ('old.jpg') SERVER files OPTIONS (filename '{file}');
-        INSERT INTO photos VALUES ('new.jpg')""")
-    assert rig.read() == {"photos.key": [b"new.jpg", b"old.jpg"]}
+        INSERT INTO photos VALUES ('new.jpg');
+        CREATE FOREIGN TABLE far (key text) SERVER files OPTIONS (filename '{file}');
+        CREATE TABLE near () INHERITS (far); INSERT INTO near VALUES ('heir.jpg')""")
+    assert rig.read() == {"photos.key": [b"new.jpg", b"old.jpg"], "far.key": [b"heir.jpg", b"old.jpg"]}
+
+
+def test_a_foreign_table_that_cannot_be_read_does_not_look_empty(rig):
+    rig.run(f"""CREATE EXTENSION postgres_fdw; CREATE FOREIGN DATA WRAPPER far HANDLER postgres_fdw_handler;
+        CREATE SERVER far FOREIGN DATA WRAPPER far OPTIONS (host '127.0.0.1', port '{rig.server.port}');
+        CREATE FOREIGN TABLE elsewhere (key text) SERVER far""")
+    with pytest.raises(SurveyError, match=r"elsewhere .* USER MAPPING"):
+        rig.read()
+
+
+def test_a_partition_that_is_half_detached_is_read_by_itself(rig, binaries, small_steps):
+    if binaries.version == 13:
+        pytest.skip("PostgreSQL 13 detaches a partition in one step")
+    rig.run("""CREATE TABLE photos (key text) PARTITION BY RANGE (key);
+        CREATE TABLE old PARTITION OF photos FOR VALUES FROM ('0') TO ('9');
+        INSERT INTO photos SELECT lpad(n::text, 100, '0') FROM generate_series(1, 2000) n""")
+    database = rig.open()
+    texts = database.read(database.list_columns())
+    next(texts)
+    rig.open_session().run("BEGIN; SELECT FROM photos")
+    migration = rig.open_session()
+    migration.run("SET lock_timeout = '200ms'")
+    with pytest.raises(asyncpg.LockNotAvailableError):
+        migration.run("ALTER TABLE photos DETACH PARTITION old CONCURRENTLY")
+    with pytest.raises(SurveyError, match="lost a partition"):
+        list(texts)
+    assert {label: len(values) for label, values in rig.read().items()} == {"old.key": 2000}
+
+
+def test_definitions_mention_files(rig):
+    rig.run("""CREATE DOMAIN picture AS text DEFAULT 'domain.jpg';
+        CREATE TABLE users (avatar text DEFAULT 'it''s é.jpg'); CREATE VIEW seen AS SELECT 'view.jpg' AS key;
+        CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.avatar = 'routine.jpg'; END $$;
+        CREATE TRIGGER fill BEFORE INSERT ON users FOR EACH ROW EXECUTE FUNCTION fill('trigger.jpg')""")
+    paths = {"domain.jpg", "it's é.jpg", "view.jpg", "routine.jpg", "trigger.jpg"}
+    assert list_mentioned(rig.get_dsn(), *paths, "absent.jpg") == paths
 
 
 @pytest.mark.parametrize("has_column_grants", [False, True])
@@ -133,7 +172,7 @@ def test_the_search_path_decides_the_labels_and_replaces_no_function(rig):
 def test_tables_come_in_the_order_of_their_first_columns(rig):
     rig.run("CREATE TABLE a AS SELECT 'x' AS one, 'x' AS two, 'x' AS three; CREATE TABLE b AS SELECT 'x' AS one")
     database = rig.open()
-    one, _, three, other = database.list_columns()
+    one, _, three, other, _ = database.list_columns()
     assert [text.column for text in database.read([other, one, three])] == [other, one, three]
     assert list(database.read([])) == []
 
@@ -186,7 +225,7 @@ def test_a_long_column_is_cut_between_its_values(rig):
 def test_large_objects_are_searched(rig, monkeypatch, right):
     monkeypatch.setattr(large_objects, "OBJECTS_MAX", 2)
     database = rig.open()
-    assert database.list_columns() == []
+    assert [column.label for column in database.list_columns()] == ["(schema).definitions"]
     rig.run(f"""SELECT lo_from_bytea(1, 'first.jpg'), lo_create(2), lo_from_bytea(4294967295, 'last.jpg'),
             lo_from_bytea(3, (repeat('-', {large_objects.SLICE_BYTES - 4}) || 'across.jpg')::bytea), lo_create(4);
         SELECT lo_put(4, 5000000, 'sparse.jpg'); GRANT SELECT ON {right} TO {rig.name}""")
