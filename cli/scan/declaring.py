@@ -126,7 +126,8 @@ def _suggest_query(query: Query) -> Iterator[str]:
     yield ""
     yield from explain(
         f"Suggestion: name the files that are made from others, as {query.example[0]} is from {query.example[1]}."
-        f" That keeps {_describe(query.keeps)} now, and frees each of them once no row needs its original."
+        f" That keeps {_describe(query.keeps)} now, and frees each of them once the query no longer names it,"
+        " even if a text such as a draft still mentions its original."
     )
     yield f"# query = {quote(query.sql)}"
 

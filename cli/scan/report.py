@@ -10,7 +10,7 @@ from garbagetruck.cli.arguments.flags import Output
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_record, print_rows
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
-CLASSES = {each: each.name.lower() for each in ThingClass if each is not ThingClass.IN_DATABASE}
+CLASSES: dict[ThingClass, str] = {each: each.name.lower() for each in ThingClass if each is not ThingClass.IN_DATABASE}
 PREFIXES_MAX = 10_000
 """The most prefixes that are counted separately. Further prefixes are combined under "(others)"."""
 PREFIXES_SHOWN_MAX = 20

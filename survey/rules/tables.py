@@ -14,10 +14,11 @@ _HISTORY = re.compile(
     r"draft|revision|version|histor|snapshot|archiv|trash|backup|autosave|audit|undo|change|journal|recycl|restor"
     r"|delet|revert|rollback|\b(?:revs?|hist|aud|edits?|diffs?|old|previous|trail)\b|(?:rev|edit)log"
 )
-_LOG = re.compile(
-    r"\b(?:logs?|logging|caches?|fts|kvstore)\b|(?:log|index) ?entr(?:y|ies)|(?:search|reference) ?(?:index|documents?)"
-    r"|(?:access|activity|request|error|event|download|sys)logs?\b|task ?results?|easy thumbnails"
+_TECHNICAL_LOG = re.compile(
+    r"\b(?:fts|kvstore)\b|(?:search|reference) ?(?:index|documents?)|index ?entr(?:y|ies)|task ?results?"
+    r"|(?:\A|admin|access|request|error|download|sys) ?logs?\b|easy thumbnails|(?:page|model)logentry"
 )
+_LOG = re.compile(r"\b(?:logs?|logging|caches?)\b|log ?entr(?:y|ies)|(?:activity|event)logs?\b")
 
 
 def is_history(column: Column) -> bool:
@@ -26,8 +27,13 @@ def is_history(column: Column) -> bool:
 
 
 def is_log(column: Column) -> bool:
-    """Return True if the column's table only records, caches or indexes what is elsewhere, so that it needs no file."""
-    return not is_history(column) and bool(_LOG.search(_split_into_words(column.table)))
+    """Return True if the column's table seems only to record, cache or index what is elsewhere."""
+    return is_technical_log(column) or (not is_history(column) and bool(_LOG.search(_split_into_words(column.table))))
+
+
+def is_technical_log(column: Column) -> bool:
+    """Return True if the name leaves no doubt. That of `maintenance_log` does, whose rows may have photos."""
+    return not is_history(column) and bool(_TECHNICAL_LOG.search(_split_into_words(column.table)))
 
 
 @lru_cache(maxsize=1_024)

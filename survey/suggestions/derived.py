@@ -9,16 +9,18 @@ import math
 import re
 from array import array
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from garbagetruck.survey.first_look import FirstLook
+from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.paths import has_extension, strip_extension
-from garbagetruck.survey.rules.tables import is_log
+from garbagetruck.survey.rules.shapes import Shapes, is_id, list_ids_in
+from garbagetruck.survey.suggestions.indexes import Indexes
 from garbagetruck.survey.suggestions.originals import Match, Originals
 from garbagetruck.survey.suggestions.records import NO_FILE
-from garbagetruck.survey.suggestions.shapes import find_shape, is_id, list_ids_in
 
 FILES_MIN = 3
 SHARE_MIN = 0.1
@@ -55,6 +57,9 @@ class _Form(NamedTuple):
     suffix: bytes
 
 
+_NO_FORM = _Form(b"", b"", b"", b"")
+
+
 class _Pattern(NamedTuple):
     """A form, and how much it says of a file."""
 
@@ -74,6 +79,7 @@ class Derived:
     originals: Sequence[int]
     """The file from which it may be derived, or `NO_FILE`. That of a mentioned file must be likely, and named."""
     is_likely: Sequence[int]
+    shapes: Shapes
 
     def list_needed(self) -> Iterator[int]:
         """Yield the files that are likely derived from a file that is named, or mentioned by more than a log."""
@@ -81,22 +87,26 @@ class Derived:
         return (file for file, each in enumerate(self.is_likely) if each and states[originals[file]] < LOGGED)
 
 
-def find_derived(look: FirstLook) -> Derived:
-    """Return the original of each file that may have one. This reads no database."""
+def find_derived(look: FirstLook, logs: Container[Column] = (), needed: Container[int] = ()) -> Derived:
+    """Return the original of each file that may have one. This reads no database.
+
+    `logs` are the columns that may be ignored. `needed` has the files that are in use although no row may tell.
+    """
     files = look.files
-    states = bytes(_find_state(look, file) for file in range(len(files)))
+    states = bytes(NAMED if file in needed else _find_state(look, logs, file) for file in range(len(files)))
     originals = array("i", [NO_FILE]) * len(files)
     is_likely = bytearray(len(files))
+    shapes = Shapes(files)
     if max(states, default=NAMED) == NAMED:
-        return Derived(states, originals, is_likely)
-    finder = _Finder(look, states)
+        return Derived(states, originals, is_likely, shapes)
+    finder = _Finder(files, shapes, states)
     numbers = array("H", [0]) * len(files)
     patterns: dict[_Pattern, int] = {}
     for file, state in enumerate(states):
         if state != NAMED and (found := finder.find(file)) and (state != MENTIONED or states[found[0]] == NAMED):
             originals[file], pattern = found
             if len(patterns) >= PATTERNS_MAX and pattern not in patterns:
-                pattern = _Pattern(_Form(b"", b"", b"", b""), pattern.share_min and math.inf, pattern.is_plausible)
+                pattern = _Pattern(_NO_FORM, pattern.share_min and math.inf, pattern.is_plausible)
             numbers[file] = patterns.setdefault(pattern, len(patterns) + 1)
     verdicts = finder.judge_patterns(patterns, Counter(numbers))
     for file, number in enumerate(numbers):
@@ -104,33 +114,30 @@ def find_derived(look: FirstLook) -> Derived:
             is_likely[file], is_plausible = verdicts[number]
             if not is_likely[file] and (not is_plausible or states[file] == MENTIONED):
                 originals[file] = NO_FILE
-    return Derived(states, originals, is_likely)
+    return Derived(states, originals, is_likely, shapes)
 
 
-def _find_state(look: FirstLook, file: int) -> int:
+def _find_state(look: FirstLook, logs: Container[Column], file: int) -> int:
     if look.is_named(file):
         return NAMED
     if column := look.mentions[file]:
-        return LOGGED if is_log(column) else MENTIONED
+        return LOGGED if column in logs else MENTIONED
     return UNKNOWN
-
-
-def _find_kind(path: bytes) -> _Kind:
-    folder, _, name = path.rpartition(b"/")
-    return _Kind(find_shape(folder), name[len(strip_extension(name)) :].lower())
 
 
 class _Finder:
     """Finds the original of a file, and judges how much their resemblance says."""
 
-    def __init__(self, look: FirstLook, states: bytes) -> None:
-        self._files = files = look.files
+    def __init__(self, files: Files, shapes: Shapes, states: bytes) -> None:
+        self._files = files
+        self._shapes = shapes
         self._named_kinds: set[_Kind] = set()
         self._named_by_shape: Counter[bytes] = Counter()
         for file, state in enumerate(states):
             if state == NAMED and len(self._named_kinds) < PATTERNS_MAX:
-                self._named_kinds.add(kind := _find_kind(files.get_raw_path(file)))
+                self._named_kinds.add(kind := self._find_kind(files.get_raw_path(file)))
                 self._named_by_shape[kind.shape] += 1
+        self._indexes = Indexes(files, lambda file: states[file] == NAMED, lambda file: states[file] == MENTIONED)
         known = (file for wanted in (NAMED, MENTIONED, LOGGED) for file, state in enumerate(states) if state == wanted)
         self._originals = Originals(files, known, len(states) - states.count(UNKNOWN))
 
@@ -144,6 +151,9 @@ class _Finder:
                 return match.original, pattern
             if pattern and (not best or pattern.is_plausible > best[1].is_plausible):
                 best = match.original, pattern
+        index = self._indexes.find(path)
+        if index and index.file != file and not (index.is_among_uploads and self._find_kind(path) in self._named_kinds):
+            return index.file, _Pattern(_NO_FORM, 0, is_plausible=True)
         return best
 
     def judge_patterns(self, patterns: Mapping[_Pattern, int], counts: Counter[int]) -> dict[int, tuple[bool, bool]]:
@@ -157,11 +167,15 @@ class _Finder:
             verdicts[number] = by_form[form] >= count_min, is_plausible
         return verdicts
 
+    def _find_kind(self, path: bytes) -> _Kind:
+        folder, _, name = path.rpartition(b"/")
+        return _Kind(self._shapes.find(folder), name[len(strip_extension(name)) :].lower())
+
     def _judge(self, path: bytes, match: Match) -> _Pattern | None:
         its_folder, _, its_name = self._files.get_raw_path(match.original).rpartition(b"/")
         folder, _, prefix = path[: match.start].rpartition(b"/")
         key, suffix = path[match.start : match.end], path[match.end :]
-        kind = _find_kind(path)
+        kind = self._find_kind(path)
         is_whole_name = key == its_name and has_extension(key)
         is_by_name = key in (its_name, strip_extension(its_name))
         is_unique = is_by_name and is_id(strip_extension(its_name))
@@ -169,18 +183,21 @@ class _Finder:
         if is_unique and ids and its_ids and ids != its_ids:
             return None  # each upload has a folder, in which the same hash stands for the same size
         is_folder_by_stem = suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique)
-        if is_folder_by_stem and (folder != its_folder or kind.shape in self._named_by_shape):
+        repeats_folder = folder == its_folder or (its_folder and folder.endswith(b"/" + its_folder))
+        if is_folder_by_stem and (not repeats_folder or kind.shape in self._named_by_shape):
             return None  # the folder `images` has nothing to do with a file `images.jpg`
         is_near = its_folder in (folder, folder.rpartition(b"/")[0])
         label = strip_extension(suffix) if suffix.rfind(b".") else b""
         has_size = any(map(_HAS_SIZE.search, (prefix, label, folder.removeprefix(its_folder))))
-        form = _Form(find_shape(its_folder), kind.shape, prefix, label or suffix)
+        form = _Form(self._shapes.find(its_folder), kind.shape, prefix, label or suffix)
         if not is_whole_name and _SECOND_UPLOAD.match(suffix) and not (is_unique and has_size):
             return _Pattern(form, SHARE_OF_LOOKALIKES_MIN, is_plausible=False)
-        if is_unique or (is_whole_name and suffix and folder == its_folder):
+        if is_unique or (is_whole_name and suffix and folder == its_folder) or (is_folder_by_stem and not is_near):
             return _Pattern(form, 0, is_plausible=True)
         if not is_whole_name and _OTHER_EXTENSION.match(suffix) and not _HAS_SIZE.match(suffix, 1):
             return _Pattern(form, SHARE_OF_LOOKALIKES_MIN, is_plausible=False)  # `a.png.webp` belongs to no `a.jpg`
+        if not (prefix or label or has_size) and its_name.startswith(key + b"-") and folder == its_folder:
+            return _Pattern(form, 0, is_plausible=True)  # the file in use is a size of this one
         if not (prefix or label or has_size):
             return _Pattern(
                 form, SHARE_OF_LOOKALIKES_MIN if kind in self._named_kinds else SHARE_MIN, is_plausible=True

@@ -12,7 +12,7 @@ from itertools import groupby
 from garbagetruck.survey.rules.evidence import WHOLE_PLACE
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.matching import FEW_FILES_MAX
-from garbagetruck.survey.suggestions.shapes import find_shape, take_fixed_start
+from garbagetruck.survey.rules.shapes import Shapes, take_fixed_start
 
 ACCOUNTED_SHARE_MIN = 0.5
 """More than this share of the files must be named, mentioned, or derived from such a file."""
@@ -52,9 +52,9 @@ class _Tally:
         return not self.is_refused and is_mostly_known and named >= self.files * NAMED_SHARE_MIN
 
 
-def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
+def choose_folders(files: Files, shapes: Shapes, standings: Sequence[int]) -> list[str]:
     """Return the entries for `unnamed` with the most files that nothing names, or none if there is no such file."""
-    tallies = _count_by_shape(files, standings)
+    tallies = _count_by_shape(files, shapes, standings)
     all_fitted = sum(each.fitted for each in tallies.values())
     refused = {
         folder
@@ -74,19 +74,19 @@ def choose_folders(files: Files, standings: Sequence[int]) -> list[str]:
     return [each for each in entries if each.isprintable()][:FOLDERS_MAX]
 
 
-def _count_by_shape(files: Files, standings: Sequence[int]) -> dict[bytes, _Tally]:
+def _count_by_shape(files: Files, shapes: Shapes, standings: Sequence[int]) -> dict[bytes, _Tally]:
     tallies: dict[bytes, _Tally] = {}
     for folder, own in _list_runs(files, standings):
         if len(tallies) > SHAPES_MAX:
             return {}
-        tally = tallies.setdefault(find_shape(folder), _Tally())
+        tally = tallies.setdefault(shapes.find(folder), _Tally())
         tally.files += len(own)
         tally.named += own.count(Standing.NAMED)
         tally.fitted += own.count(Standing.FITTED)
         tally.unknown += own.count(Standing.UNKNOWN)
         tally.is_refused |= Standing.ENDANGERED in own
     for folder in _find_foreign_folders(files, standings):
-        tallies[find_shape(folder)].is_refused = True
+        tallies[shapes.find(folder)].is_refused = True
     return tallies
 
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.paths import has_extension, strip_extension
+from garbagetruck.survey.rules.shapes import is_id, take_varying_segments
 from garbagetruck.survey.suggestions.records import NO_FILE
-from garbagetruck.survey.suggestions.shapes import is_id, take_varying_segments
 
 SUFFIX_PARTS_MAX = 12
 PREFIX_PARTS_MAX = 3
@@ -22,7 +22,8 @@ FOLDERS_MAX = 4
 
 _SEPARATOR = re.compile(rb"[-._@~=,+! ]")
 _GLUED_LETTER = re.compile(rb"[^.]{6,}[a-z]")
-_KEYS_PER_FILE = 5
+_SIZED_STEM = re.compile(rb".+-(?:\d+x\d+|scaled)", re.DOTALL)
+_KEYS_PER_FILE = 6
 _CHECK_BITS = 32
 _CHECK_MASK = (1 << _CHECK_BITS) - 1
 _ANYWHERE = b"\0"
@@ -44,6 +45,7 @@ class Originals:
         """A hash table with open addressing. A slot has a file's number plus one, and a part of its key's hash."""
         self._may_be_key = bytearray(8 * count + 1)
         """By the hash of a word. It saves most look-ups."""
+        resized = array("I")
         for file in originals:
             folder, _, name = files.get_raw_path(file).rpartition(b"/")
             stem = strip_extension(name)
@@ -52,6 +54,11 @@ class Originals:
             self._add(file, stem, scopes)
             if is_id(parent := folder.rpartition(b"/")[2]):
                 self._add(file, parent, (_ANYWHERE,))
+            if _SIZED_STEM.fullmatch(stem):
+                resized.append(file)
+        for file in resized:  # a post may show only `cat-300x200.jpg`, and then stands for `cat.jpg` and its sizes
+            folder, _, name = files.get_raw_path(file).rpartition(b"/")
+            self._add(file, strip_extension(name).rpartition(b"-")[0], (folder + b"/",))
 
     def find(self, path: bytes, file: int) -> Iterator[Match]:
         """Yield the originals that the file with this path may have, beginning with the closest fit."""

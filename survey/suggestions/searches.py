@@ -1,5 +1,6 @@
 """The searches that suggestions need beyond those of a first look. None reads unless it has files to look for."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, groupby
@@ -12,11 +13,11 @@ from garbagetruck.survey.rules.evidence import Evidence
 from garbagetruck.survey.rules.needles import Needles
 from garbagetruck.survey.rules.paths import ID_BYTES_MIN, strip_extension
 from garbagetruck.survey.rules.search import find_mentions
+from garbagetruck.survey.rules.shapes import Shapes, is_id
 from garbagetruck.survey.rules.spelling import list_spellings
-from garbagetruck.survey.rules.tables import is_log
+from garbagetruck.survey.rules.tables import is_technical_log
 from garbagetruck.survey.suggestions.derived import MENTIONED, Derived
 from garbagetruck.survey.suggestions.logs import list_ignorable_columns
-from garbagetruck.survey.suggestions.shapes import find_shape, is_id
 
 NAMED_SAMPLES = 2_000
 
@@ -29,7 +30,8 @@ class Searches:
         self._needles = Needles(look.files, look.is_named)
         self._databases = {each.title: each for each in databases}
         by_database = [each.list_columns() for each in databases]
-        self.logs = {column for own in by_database for column in list_ignorable_columns(own, look.columns)}
+        by_name = (column for own in by_database for column in list_ignorable_columns(own, look.columns))
+        self.logs = set(self._list_true_logs(by_name))
         """The columns that may be ignored."""
         self.others = [column for column in chain.from_iterable(by_database) if column not in self.logs]
 
@@ -51,12 +53,13 @@ class Searches:
         """
         files = self._look.files
         originals = {derived.originals[file] for file in derived.list_needed()}
-        paths = {file: files.get_raw_path(file) for file in originals if derived.states[file] == MENTIONED}
-        usual = self._find_usual_claims({_find_shape_of(path) for path in paths.values()})
+        mentioned = (file for file in originals if derived.states[file] == MENTIONED)
+        shapes = {file: derived.shapes.find_for_file(files.get_raw_path(file)) for file in mentioned}
+        usual = self._find_usual_claims(derived.shapes, set(shapes.values()))
         column = next(iter(self._look.columns), None)
         wanted = (
-            (file, self._needles.of_file(file, Evidence(0, 0, column, usual.get(_find_shape_of(path), claims.BY_NAME))))
-            for file, path in paths.items()
+            (file, self._needles.of_file(file, Evidence(0, 0, column, usual.get(shape, claims.BY_NAME))))
+            for file, shape in shapes.items()
         )
         return dict(find_mentions(wanted, lambda: self._read(self.others)))
 
@@ -69,7 +72,7 @@ class Searches:
         unfound = {
             file: by
             for file, by in enumerate(look.mentions)
-            if by and not is_log(by) and (mentions[file] is None or mentions[file] in self.logs)
+            if by and by not in self.logs and (mentions[file] is None or mentions[file] in self.logs)
         }
         tables = {each._replace(name="") for each in look.columns}
         titles = {by for by in unfound.values() if by._replace(name="") in tables}
@@ -81,21 +84,28 @@ class Searches:
         )
         return unfound.keys() - {file for file, _ in find_mentions(wanted, lambda: self._read(sorted(titles)))}
 
-    def list_logs_with_files(self, spared: Sequence[int]) -> list[Column]:
-        """Return a column of each log that mentions one of these files, or a named file that it would spare later."""
-        look = self._look
-        named = list(filter(look.is_named, range(0, len(look.files), 1 + len(look.files) // NAMED_SAMPLES)))
-        found: list[Column] = []
-        for _, table in groupby(sorted(self.logs), lambda each: (each.database, each.table_label)):
-            read = partial(self._read, list(table))
-            found += {column for _, column in find_mentions(self._as_never_named(chain(spared, named)), read)}
-        return found
+    def _list_true_logs(self, columns: Iterable[Column]) -> Iterator[Column]:
+        """Yield the columns of the tables that mention files, and seem to need none of them.
 
-    def _find_usual_claims(self, shapes: Collection[bytes]) -> dict[bytes, int]:
+        If its name leaves a doubt, a table must mention no fewer named files than others, because a log repeats.
+        """
+        look = self._look
+        stride = 1 + len(look.files) // NAMED_SAMPLES
+        named = list(filter(look.is_named, range(0, len(look.files), stride)))
+        mentions = Counter(look.mentions)
+        for _, table in groupby(sorted(columns), lambda each: (each.database, each.table_label)):
+            own = list(table)
+            repeated = stride * sum(1 for _ in find_mentions(self._as_never_named(named), partial(self._read, own)))
+            spared = sum(mentions[each] for each in own)
+            if (repeated or spared) and (repeated >= spared or is_technical_log(own[0])):
+                yield from own
+
+    def _find_usual_claims(self, shapes: Shapes, wanted: Collection[bytes]) -> dict[bytes, int]:
         """Return, for each of these shapes, the least exact claim by which a column names a file in such a folder."""
+        files = self._look.files
         usual: dict[bytes, int] = {}
-        for file, claim in enumerate(self._look.claims if shapes else ()):
-            if claims.is_naming(claim) and (shape := _find_shape_of(self._look.files.get_raw_path(file))) in shapes:
+        for file, claim in enumerate(self._look.claims if wanted else ()):
+            if claims.is_naming(claim) and (shape := shapes.find_for_file(files.get_raw_path(file))) in wanted:
                 usual[shape] = min(claim, usual.get(shape, claim))
         return usual
 
@@ -109,7 +119,3 @@ class Searches:
 
 def _may_be_title(stem: bytes) -> bool:
     return len(stem) >= ID_BYTES_MIN and not is_id(stem)
-
-
-def _find_shape_of(path: bytes) -> bytes:
-    return find_shape(path.rpartition(b"/")[0])

@@ -1,7 +1,6 @@
 """Makes the suggestions for a place, and works out what they would free by the rules of `surveying.py`."""
 
-from array import array
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
 from itertools import chain
@@ -23,13 +22,16 @@ from garbagetruck.survey.suggestions.strangers import find_strangers
 SAMPLES = 3
 
 
-def suggest(look: FirstLook, databases: Sequence[Database], young_after_s: float) -> Suggestions:
+def suggest(
+    look: FirstLook, databases: Sequence[Database], young_after_s: float, needed: Collection[int] = ()
+) -> Suggestions:
     """Return the suggestions. A file that has changed after `young_after_s` is not counted as freed.
 
+    `needed` has the files that are in use although no row may tell. No folder is suggested in which one would go.
     This reads the databases again, and runs the queries that it suggests. Raise `SurveyError`.
     """
-    derived = find_derived(look)
     searches = Searches(look, databases)
+    derived = find_derived(look, searches.logs, needed)
     in_drafts = searches.find_originals_in_use(derived)
     naming = {column.database for column in look.columns}
     built = {each.title: build_query(look, derived, in_drafts, each) for each in databases if each.title in naming}
@@ -38,15 +40,17 @@ def suggest(look: FirstLook, databases: Sequence[Database], young_after_s: float
     for query in queries.values():
         is_held = bytes(held or bool(matched) for held, matched in zip(is_held, query.matched, strict=True))
     outlook = _Outlook(look, derived, is_held, searches.find_mentions(), searches.logs)
-    folders = choose_folders(look.files, outlook.list_standings(in_drafts, searches.find_known_by_id(outlook.mentions)))
+    standings = outlook.list_standings(in_drafts, searches.find_known_by_id(outlook.mentions).union(needed))
+    folders = choose_folders(look.files, derived.shapes, standings)
     is_freed = bytes(
         outlook.is_loose(file) and changed_s <= young_after_s and may_go_unnamed(look.files.get_path(file), folders)
         for file, changed_s in enumerate(look.files.changed_s)
     )
-    logs = searches.list_logs_with_files(array("I", outlook.list_spared_by_logs()))
     return Suggestions(
         queries={title: outlook.describe_query(each) for title, each in queries.items()},
-        ignores={title: outlook.describe_ignore(title, logs, is_freed) for title in {each.database for each in logs}},
+        ignores={
+            title: outlook.describe_ignore(title, is_freed) for title in {each.database for each in searches.logs}
+        },
         unnamed=outlook.describe_unnamed(folders, is_freed) if folders else None,
         originals=derived.originals,
     )
@@ -70,13 +74,15 @@ class _Outlook:
     def list_spared_by_logs(self) -> Iterator[int]:
         return (file for file, by in enumerate(self.mentions) if by and self.is_loose(file))
 
-    def list_standings(self, in_drafts: Collection[int], known_by_id: Collection[int]) -> bytearray:
+    def list_standings(self, in_drafts: Collection[int], unfound: Collection[int]) -> bytearray:
+        """`unfound` has the files in use that a survey's search would not find."""
+
         def is_in_use(file: int) -> bool:
-            return self.look.is_named(file) or file in in_drafts or file in known_by_id
+            return self.look.is_named(file) or file in in_drafts or file in unfound
 
         standings = bytearray(map(self._find_standing, range(len(self.is_held))))
         derived_in_use = (file for file in self.derived.list_needed() if is_in_use(self.derived.originals[file]))
-        for file in filter(self.is_loose, chain(known_by_id, derived_in_use)):
+        for file in filter(self.is_loose, chain(unfound, derived_in_use)):
             standings[file] = Standing.ENDANGERED
         return standings
 
@@ -87,12 +93,12 @@ class _Outlook:
         paths = files.get_path(example), files.get_path(originals[example])
         return Query(sql=query.sql, keeps=Amount.add_up(files, kept), example=paths)
 
-    def describe_ignore(self, title: str, logs: Iterable[Column], is_freed: bytes) -> Ignore:
+    def describe_ignore(self, title: str, is_freed: bytes) -> Ignore:
         def list_spared() -> Iterator[int]:
             return (file for file in self.list_spared_by_logs() if (by := self.mentions[file]) and by.database == title)
 
         return Ignore(
-            patterns=sorted({write_pattern(each) for each in logs if each.database == title}),
+            patterns=sorted({write_pattern(each) for each in self.logs if each.database == title}),
             spares=Amount.add_up(self.look.files, list_spared()),
             frees=Amount.add_up(self.look.files, filter(is_freed.__getitem__, list_spared())),
         )
@@ -114,7 +120,7 @@ class _Outlook:
             frees=Amount.add_up(files, list_freed()),
             frees_without_ignore=Amount.add_up(files, (each for each in list_freed() if not self.mentions[each])),
             needs_query=Amount.add_up(files, kept_by_query),
-            strangers=find_strangers(files, is_freed),
+            strangers=find_strangers(files, self.derived.shapes, is_freed),
             samples=list(map(files.get_path, nsmallest(SAMPLES, list_freed(), key=files.modified_s.__getitem__))),
         )
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from garbagetruck.survey.suggestions.shapes import is_id
+from garbagetruck.survey.rules.shapes import is_id
 
 LABELS_MAX = 4
 """If a stem has more different suffixes than this, one `*` stands for them all."""

@@ -3,7 +3,7 @@
 Invariant: a file's class only ever moves towards the start of `FileClass`, where the protected classes are.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from typing import NamedTuple, Self
 
@@ -11,6 +11,9 @@ from garbagetruck.cli.scan.inventory import parent_folders
 from garbagetruck.survey.first_look import FirstLook
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.evidence import is_server_file
+from garbagetruck.survey.suggestions.derived import find_derived
+from garbagetruck.survey.suggestions.records import NO_FILE
 
 
 class FileClass(IntEnum):
@@ -36,6 +39,9 @@ class Source(NamedTuple):
     """The database's title, if the source is in one."""
 
 
+SERVER_FILE = Source("(a web server or a tool)")
+
+
 class Findings:
     """The class of each file, by its number in the listing."""
 
@@ -47,23 +53,37 @@ class Findings:
         self.classes = bytearray()
         self._other_sources: list[Source | None] = [None] * len(look.files)
         self._columns = [(Source(each.label, each.database), names.claims) for each, names in look.columns.items()]
+        self._needed: set[int] | None = None
+        """The files that more than the databases needed when derived files were last looked for."""
         self._tables: dict[Column, Source] = {}
 
-    def classify(self, is_derived: Callable[[int], bool], spared: Mapping[str, Source]) -> Self:
+    def classify(self, spared: Mapping[str, Source]) -> Self:
         """Give each file its class. `spared` has the files and folders that count as mentioned, by their paths."""
         look = self.look
         for file, changed_s in enumerate(look.files.changed_s):
             if look.is_named(file):
                 self.classes.append(FileClass.REFERENCED)
-            elif is_derived(file):
-                self.classes.append(FileClass.DERIVED)
             elif look.mentions[file]:
                 self.classes.append(FileClass.MENTIONED)
             else:
                 self.classes.append(FileClass.YOUNG if changed_s > self.young_after_s else FileClass.UNEXPLAINED)
-                if spared and (source := _find_at_or_above(look.files.get_path(file), spared)):
+                if source := _find_other_source(look.files.get_path(file), spared):
                     self.protect(file, FileClass.MENTIONED, source)
+        self.protect_derived()
         return self
+
+    def protect_derived(self) -> None:
+        """Protect the files that may be derived from one that stays for any reason but its age."""
+        needed = self.list_needed_elsewhere().union(*map(self.list_files, (FileClass.TRACKED, FileClass.KEPT)))
+        if needed != self._needed:
+            self._needed = needed
+            for file, original in enumerate(find_derived(self.look, needed=needed).originals):
+                if original != NO_FILE:
+                    self.protect(file, FileClass.DERIVED)
+
+    def list_needed_elsewhere(self) -> set[int]:
+        """Return the files that a link, a list or the like needs."""
+        return {file for file, source in enumerate(self._other_sources) if source and source != SERVER_FILE}
 
     def protect(self, file: int, kind: FileClass, source: Source | None = None) -> None:
         """Move a file to this class for a reason outside the databases, unless its class protects it as well."""
@@ -96,5 +116,7 @@ class Findings:
         return place.label
 
 
-def _find_at_or_above(path: str, spared: Mapping[str, Source]) -> Source | None:
-    return next((spared[each] for each in (path, *parent_folders(path)) if each in spared), None)
+def _find_other_source(path: str, spared: Mapping[str, Source]) -> Source | None:
+    if is_server_file(path):
+        return SERVER_FILE
+    return next((spared[each] for each in (path, *parent_folders(path)) if each in spared), None) if spared else None

@@ -24,8 +24,6 @@ from garbagetruck.survey.places.bucket import BucketPlace
 from garbagetruck.survey.places.folder import FolderPlace
 from garbagetruck.survey.rules.columns import Text
 from garbagetruck.survey.rules.files import File, Files
-from garbagetruck.survey.suggestions.derived import find_derived
-from garbagetruck.survey.suggestions.records import NO_FILE
 lazy from garbagetruck.cli.scan.declaring import render_handlers
 lazy from garbagetruck.survey.databases.sqlite.address import find_file
 lazy from garbagetruck.survey.suggestions.suggesting import suggest
@@ -86,9 +84,7 @@ class DatabaseScan:
         with show_reading("reading the database") as show:
             look = take_first_look(files, self._databases, show_text)
             show("sorting the files", 0)
-            originals = find_derived(look).originals
-            findings = Findings(look, self.name_start, young_after_s)
-            return findings.classify(lambda file: originals[file] != NO_FILE, self._find_spared_paths())
+            return Findings(look, self.name_start, young_after_s).classify(self._find_spared_paths())
 
     def _find_spared_paths(self) -> dict[str, Source]:
         """Return the paths that are in use although no row may tell, each with the reason."""
@@ -107,7 +103,7 @@ class DatabaseScan:
         if not look.columns:
             fail(f"{file} was not written, because no column names any file; check the warning", Exit.PRECONDITION)
         with show_count("working out suggestions"):
-            suggestions = suggest(look, self._databases, findings.young_after_s)
+            suggestions = suggest(look, self._databases, findings.young_after_s, findings.list_needed_elsewhere())
         place, endpoint_url = request.folder, ""
         if isinstance(self._place, BucketPlace):
             place, endpoint_url = self._place.url, self._place.lister.endpoint

@@ -46,7 +46,10 @@ def mark_needed_things(findings: Findings, inventory: Inventory) -> None:
 
 
 def adopt_classes(findings: Findings, inventory: Inventory) -> None:
-    """Give each file the class that the cluster, the lists or the second look give it, if that protects it better."""
+    """Give each file the class that the cluster, the lists or the second look give it, if that protects it better.
+
+    The files that are derived from those are then protected, too.
+    """
     things = inventory.index_by_name()
     for file in range(len(findings.classes)):
         thing = things.get(findings.get_name(file))
@@ -56,3 +59,5 @@ def adopt_classes(findings: Findings, inventory: Inventory) -> None:
             findings.protect(file, _CLASSES[thing.kind], HELD if thing.is_held_by_rows else LIST)
         elif thing.kind in _CLASSES:
             findings.protect(file, _CLASSES[thing.kind])
+    findings.protect_derived()
+    mark_needed_things(findings, inventory)

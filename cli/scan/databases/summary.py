@@ -11,7 +11,7 @@ from itertools import islice
 from garbagetruck.cli.scan.databases.findings import FileClass, Findings, Source
 from garbagetruck.cli.scan.inventory import MENTIONS_MAX, Tally
 from garbagetruck.cli.scan.report import OTHERS, PREFIXES_MAX
-from garbagetruck.survey.rules.choosing import find_group
+from garbagetruck.survey.rules.shapes import Shapes
 
 CLASSES_WITHOUT_CLUSTER = tuple(each for each in FileClass if each >= FileClass.REFERENCED)
 CLASSES_WITH_CLUSTER = (FileClass.TRACKED, FileClass.KEPT, *CLASSES_WITHOUT_CLUSTER)
@@ -49,11 +49,12 @@ def summarize(findings: Findings) -> Summary:
     files = findings.look.files
     groups: dict[str, Counts] = {}
     others = Counts()
+    shapes = Shapes(files)
     for file, kind in enumerate(findings.classes):
         if kind == FileClass.LEFT_OUT:
             continue
         path = files.get_path(file)
-        group = find_group(path)
+        group = shapes.find_group(files.get_raw_path(file)).decode(errors="surrogateescape")
         if group not in groups and len(groups) < PREFIXES_MAX:
             groups[group] = Counts()
         counts = groups.get(group, others)

@@ -64,6 +64,14 @@ def test_file_stays_if_a_list_or_the_database_needs_it(site):
     assert "(a list)" in report
 
 
+def test_thumbnail_stays_with_an_original_that_a_list_or_the_cluster_needs(site):
+    site.plant(*(f"photos/{each}{size}.jpg" for each in ("listed", "kept") for size in ("", "-150x150")))
+    site.refer("photos/listed.jpg")
+    site.keep("photos/kept.jpg")
+    site.scan(f"{IMPORTING} --references used")
+    assert list_written() == ["photos/lost.jpg"]
+
+
 def test_database_is_read_after_the_cluster_was_asked(site, monkeypatch):
     lease = site.truck.acquire("upload", ttl="20d", cleanup="file:path=photos/upload.jpg")
     site.plant("photos/upload.jpg")

@@ -97,6 +97,27 @@ def test_targets_of_links_and_the_database_itself_are_mentioned():
     assert found["skipped"] == ["current: a symbolic link", "latest: a symbolic link"]
 
 
+def test_files_of_a_web_server_are_mentioned_and_keep_no_other():
+    own = [".htaccess", "photos/.gitkeep", "photos/index.html", "web.config"]
+    plant(*own, "photos/lost.jpg")
+    found = read_classes(scan(f"{OLD} -o json").stdout)
+    assert (found["mentioned"], found["unexplained"]) == (own, ["photos/lost.jpg"])
+    assert fields_of()["doubts"] == {}
+
+
+def test_thumbnail_of_a_linked_file_is_derived():
+    plant("photos/target.jpg", "photos/target-150x150.jpg")
+    Path("media/current").symlink_to("photos/target.jpg")
+    assert fields_of()["derived"]["samples"] == ["photos/target-150x150.jpg"]
+
+
+def test_folder_shares_a_row_only_with_its_like():
+    plant(*(f"{each}/1.bin" for each in ("mp3", "qr", "h264", "2026/01", "2027/02")))
+    plant(*(f"{start}{each}/1.bin" for start in ("store/a", "jobs/job-") for each in range(5)))
+    rows = {each["prefix"]: each["unexplained"]["count"] for each in fields_of()["prefixes"]}
+    assert rows == {"": 2, "mp3/": 1, "qr/": 1, "h264/": 1, "store/": 5, "jobs/": 5, "photos/": 0}
+
+
 def test_prefix_narrows_the_scan():
     plant("photos/lost.jpg", "other/lost.pdf")
     assert fields_of(f"{OLD} --prefix photos/")["unexplained"]["samples"] == ["photos/lost.jpg"]
@@ -189,6 +210,15 @@ def test_declare_writes_the_columns():
     handlers = tomllib.loads(Path("handlers.toml").read_text())["handlers"].values()
     places = [place for each in handlers for place in each.get("references", {}).values()]
     assert [each["columns"] for each in places] == [["photos.key"]]
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_no_folder_is_suggested_in_which_a_linked_file_would_go(is_linked):
+    plant("photos/target.jpg")
+    if is_linked:
+        Path("media/current").symlink_to("photos/target.jpg")
+    scan(f"{OLD} --declare handlers.toml")
+    assert ("unnamed = " in Path("handlers.toml").read_text()) != is_linked
 
 
 def test_declare_overwrites_nothing(monkeypatch):

@@ -63,6 +63,40 @@ def test_second_upload_of_a_name_is_not_derived(scan, name):
     assert scan([*USED, f"photos/2026/{name}"], {"photos.path": USED}).derived == set()
 
 
+@pytest.mark.parametrize("index", ["master.m3u8", "index.HTML"])
+@pytest.mark.parametrize("folder", ["media/{}", "{}0123456789abcdef"])
+def test_playlist_or_page_keeps_the_files_beside_and_below_it(scan, index, folder):
+    used = [*USED, *(f"{folder.format(each)}/{index}" for each in (17, 18, 19))]
+    listed = {f"{folder.format(each)}/{name}" for each in (17, 18) for name in ("seg0.ts", "720p/seg0.ts")}
+    scanned = scan(sorted([*used, *listed, f"{folder.format(20)}/seg0.ts"]), {"media.path": used})
+    assert scanned.derived <= listed
+    assert (
+        scanned.derived
+        >= {each.path for each, by in zip(scanned.files, scanned.look.mentions, strict=True) if not by} & listed
+    )
+    assert scanned.list_going().isdisjoint(listed)
+
+
+def test_page_among_many_uploads_keeps_none_of_their_kind(scan):
+    used = [*derive("up/{name}", USED), "up/page.html"]
+    assert scan([*used, "up/lost.jpg", "up/style.css"], {"media.path": used}).derived == {"up/style.css"}
+
+
+def test_cache_that_repeats_the_path_as_a_folder_is_derived(scan):
+    def cache(paths):
+        return {f"CACHE/images/{each.removesuffix('.jpg')}/{sha256(each.encode()).hexdigest()}.jpg" for each in paths}
+
+    scanned = scan(sorted([*USED, *GONE, *cache(USED + GONE)]), {"photos.path": USED})
+    assert (scanned.derived, scanned.list_going()) == (cache(USED), set(GONE))
+
+
+def test_size_in_a_post_keeps_its_original_and_the_other_sizes(scan):
+    shown, *others = (GONE[0].replace(".", f"{size}.") for size in ("-300x200", "-150x150", ""))
+    scanned = scan([*USED, GONE[1], shown, *others], {"photos.path": USED, "posts.body": [f"<img src='/{shown}'>"]})
+    assert scanned.derived == set(others)
+    assert scanned.list_going().isdisjoint(others)
+
+
 def test_folder_is_not_derived_from_a_file_of_its_name(scan):
     used = [*USED, "photos.jpg"]
     assert scan([*used, *GONE], {"photos.path": used}).derived == set()
@@ -73,6 +107,13 @@ def test_variants_of_one_size_are_not_derived_from_each_other(scan):
     paths = {key: [f"{key[:2]}/{key[2:4]}/{key}", f"va/ri/variants/{key}/{sha256().hexdigest()}"] for key in keys}
     scanned = scan([each for own in paths.values() for each in own], {"blobs.key": keys[1:]})
     assert (scanned.derived, scanned.list_going()) == (set(), set(paths[keys[0]]))
+
+
+def test_uploaded_names_are_not_declared_for_copies_of_named_files(scan):
+    names = [f"{each}_in_the_morning_light.jpg" for each in WORDS]
+    used, copies = ([f"{folder}/{each}" for each in names] for folder in ("up", "up/small"))
+    scanned = scan(used + copies, {"images.path": used, "images.name": names})
+    assert ([each.label for each in scanned.look.columns], scanned.derived) == (["images.path"], set(copies))
 
 
 # -- query -------------------------------------------------------------------------------------------------------------
@@ -164,7 +205,8 @@ def test_other_tables_are_no_logs(table):
 
 
 def test_ignore_has_every_log_that_spares_a_file(scan):
-    logs = {"access_log.line": [f"GET /{GONE[0]}"], "page_cache.html": [f"see {GONE[0]}"], "mail_log.line": ["sent"]}
+    lines = [f"GET /{each}" for each in (GONE[0], USED[0])]
+    logs = {"access_log.line": lines[:1], "page_cache.html": lines, "mail_log.line": ["sent"]}
     scanned = scan(USED + GONE, {"photos.path": USED} | logs)
     assert (scanned.ignore.patterns, scanned.ignore.frees) == (["access_log", "page_cache"], (1, 10))
     assert scanned.list_going() == set(GONE)
@@ -173,13 +215,27 @@ def test_ignore_has_every_log_that_spares_a_file(scan):
 
 @pytest.mark.parametrize("label", ["change_log.text", "event_log.old_value", "drafts.body", "sessions.form"])
 def test_nothing_is_ignored_from_which_a_row_can_come_back(scan, label):
-    scanned = scan(USED + GONE, {"photos.path": USED, label: [f"had {GONE[0]}"]})
+    scanned = scan(USED + GONE, {"photos.path": USED, label: [f"had {GONE[0]} and {USED[0]}"]})
     assert (scanned.ignore, scanned.list_going()) == (None, {GONE[1]})
 
 
+@pytest.mark.parametrize("value", ["{}", "<p>We saw <img src='/{}'></p>"])
+def test_table_that_is_only_called_a_log_keeps_its_own_files(scan, value):
+    values = {"photos.path": USED, "maintenance_log.photo": list(map(value.format, GONE))}
+    scanned = scan([*USED, *GONE, *derive("{path}.webp", USED + GONE)], values)
+    assert (scanned.ignore, scanned.list_going()) == (None, set())
+
+
 def test_glob_signs_in_a_name_cover_no_other_table(scan):
-    values = {"photos.path": USED, "*log.line": [f"had {GONE[0]}"], "change_log.line": [f"had {GONE[1]}"]}
-    assert scan(USED + GONE, values).list_going() == {GONE[0]}
+    values = {"*log.line": [f"had {GONE[0]} and {USED[0]}"], "change_log.line": [f"had {GONE[1]}"]}
+    assert scan(USED + GONE, values | {"photos.path": USED}).list_going() == {GONE[0]}
+
+
+def test_cache_that_names_the_originals_too_is_not_declared(scan):
+    cached = [f"cache/{sha256(each.encode()).hexdigest()}.jpg" for each in USED]
+    scanned = scan(USED + GONE + cached, {"photos.path": USED, "thumbnail_kvstore.value": USED + GONE + cached})
+    assert [each.label for each in scanned.look.columns] == ["photos.path"]
+    assert scanned.list_going().isdisjoint(cached)
 
 
 def test_declared_table_is_not_ignored(scan):
@@ -201,6 +257,11 @@ def test_declared_table_is_not_ignored(scan):
 def test_no_folder_is_suggested_that_contains_a_foreign_one(scan, foreign):
     used = USED + derive("{folder}/{stem}wood.jpg", USED)
     assert scan(used + GONE + foreign, {"photos.path": used}).list_going().isdisjoint(foreign)
+
+
+def test_short_name_is_a_shard_only_among_its_like(scan):
+    used = derive("up/{name}", USED)
+    assert scan([*used, "up/gone.jpg", "qr/17.png"], {"photos.path": used}).list_going() == {"up/gone.jpg"}
 
 
 def test_folder_beside_a_foreign_one_is_suggested(scan):
