@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import groupby
+from typing import NamedTuple
 
 from garbagetruck.survey.rules.files import Files
 
@@ -27,6 +28,14 @@ _DIGITS = re.compile(rb"[0-9]+")
 _TOKEN = re.compile(rb"[\w-]+")
 
 
+class _Family(NamedTuple):
+    """The segments that look alike."""
+
+    placeholder: bytes
+    """It is empty for a plain word."""
+    always_varies: bool = False
+
+
 def is_id(word: bytes) -> bool:
     """Return True if a name without its extension is so random that two uploads do not have it by chance."""
     return len(word) >= ID_BYTES_MIN and bool(_TOKEN.fullmatch(word) and _RANDOM.search(word))
@@ -39,7 +48,7 @@ class Shapes:
         self._families: dict[bytes, set[bytes]] = {}
         for folder, _ in groupby(path.rpartition(b"/")[0] for path in files.list_raw_paths()):
             for segment, family, position in _list_segments(folder):
-                if family and not _always_varies(segment) and len(self._families) < FAMILIES_MAX:
+                if family.placeholder and not family.always_varies and len(self._families) < FAMILIES_MAX:
                     members = self._families.setdefault(position, set())
                     if len(members) < FAMILY_MIN:
                         members.add(segment)
@@ -56,7 +65,9 @@ class Shapes:
 
     def _find(self, folder: bytes) -> bytes:
         return b"/".join(
-            family if _always_varies(segment) or len(self._families.get(position, ())) >= FAMILY_MIN else segment
+            family.placeholder
+            if family.always_varies or len(self._families.get(position, ())) >= FAMILY_MIN
+            else segment
             for segment, family, position in _list_segments(folder)
         )
 
@@ -67,7 +78,7 @@ class Shapes:
 @lru_cache(maxsize=4_096)
 def take_varying_segments(folder: bytes) -> bytes:
     """Return `2026/01` for `photos/2026/01`, and for `cache/small/2026/01`."""
-    return b"/".join(each for each in folder.split(b"/") if _always_varies(each) or _SHARD.fullmatch(each))
+    return b"/".join(each for each in folder.split(b"/") if _find_family(each).always_varies or _SHARD.fullmatch(each))
 
 
 @lru_cache(maxsize=4_096)
@@ -80,29 +91,25 @@ def take_fixed_start(shape: bytes) -> bytes:
     return shape.partition(_MARK)[0].removesuffix(b"/")
 
 
-def _list_segments(folder: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+def _list_segments(folder: bytes) -> Iterator[tuple[bytes, _Family, bytes]]:
     """Yield each segment with its family, and with the path down to it in which families stand for their members."""
     position = b""
     for segment in folder.split(b"/"):
         family = _find_family(segment)
-        position += b"/" + (family or segment)
+        position += b"/" + (family.placeholder or segment)
         yield segment, family, position
 
 
 @lru_cache(maxsize=4_096)
-def _always_varies(segment: bytes) -> bool:
-    return bool(_NUMBER.fullmatch(segment) or _FILE_NAME.fullmatch(segment)) or is_id(segment)
-
-
-@lru_cache(maxsize=4_096)
-def _find_family(segment: bytes) -> bytes:
-    """Return the placeholder of the segments that look like this one, or nothing for a plain word."""
+def _find_family(segment: bytes) -> _Family:
     if _SHARD.fullmatch(segment):
-        return _MARK + b"shard"
+        return _Family(_MARK + b"shard", always_varies=segment.isdigit())
     if _NUMBER.fullmatch(segment):
-        return _MARK + b"number"
+        return _Family(_MARK + b"number", always_varies=True)
+    if is_id(segment):
+        return _Family(_MARK + b"id", always_varies=True)
     if _FILE_NAME.fullmatch(segment):
-        return _MARK + b"name"
-    if is_id(segment) or _CODE.fullmatch(segment):
-        return _MARK + b"id"
-    return _MARK + _DIGITS.sub(b"0", segment) if _DIGITS.search(segment) else b""
+        return _Family(_MARK + b"name", always_varies=True)
+    if _CODE.fullmatch(segment):
+        return _Family(_MARK + b"id")
+    return _Family(_MARK + _DIGITS.sub(b"0", segment) if _DIGITS.search(segment) else b"")
