@@ -50,7 +50,8 @@ class ExactPaths:
         found = set()
         for file in files:
             path = b"/" + self._files.get_raw_path(file)
-            for key in [*list_ids(path), *[strip_punctuation(take_tail(path, each)) for each in lengths]]:
+            tails = [strip_punctuation(take_tail(path, each)) for each in lengths]
+            for key in [*list_ids(path), *tails]:
                 for other in self._index.find(key):
                     if other != file:
                         found.add(other)

@@ -17,6 +17,7 @@ NODE_TABLE = Path("client/node/object_stores.js")
 MAY_NAME_A_ROW = {
     "garbagetruck/base/roots.py": "it keeps two offered names",
     "chaos/simulator/programs/stores.py": "the simulated store poses as one of them",
+    "cli/scan/declaring_stores.py": "it writes each store's handler, whose options differ",
     "cli/bench": "a benchmark starts the server of a certain store",
 }
 

@@ -15,12 +15,44 @@ ORPHAN_EVERY = 10
 """One file of so many has lost its row."""
 FIRST_DAY = datetime(2012, 1, 1, tzinfo=UTC)
 WORDS = (
-    "annual", "report", "invoice", "summer", "team", "photo", "final", "draft", "logo", "banner", "product", "manual",
-    "price", "list", "meeting", "notes", "contract", "signed", "cover", "header", "kitchen", "garden", "portrait",
-)  # fmt: skip
+    "annual",
+    "report",
+    "invoice",
+    "summer",
+    "team",
+    "photo",
+    "final",
+    "draft",
+    "logo",
+    "banner",
+    "product",
+    "manual",
+    "price",
+    "list",
+    "meeting",
+    "notes",
+    "contract",
+    "signed",
+    "cover",
+    "header",
+    "kitchen",
+    "garden",
+    "portrait",
+)
 FOREIGN_WORDS = (
-    "Übersicht", "Größe", "résumé", "café", "año", "São", "zdjęcie", "Отчёт", "договор", "写真", "見積書", "사진",
-)  # fmt: skip
+    "Übersicht",
+    "Größe",
+    "résumé",
+    "café",
+    "año",
+    "São",
+    "zdjęcie",
+    "Отчёт",
+    "договор",
+    "写真",
+    "見積書",
+    "사진",
+)
 
 
 def make_path(number: int) -> str:

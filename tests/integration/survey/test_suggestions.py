@@ -12,7 +12,7 @@ from tests.integration.survey.layouts.scene import draw_scene
 from tests.integration.survey.layouts.well_known import WELL_KNOWN
 from tests.support.applications import postgres_url
 from tests.unit.survey.scanned import Scanned, open_sqlite_with
-from tests.unit.survey.test_suggestions import GONE, PATTERNS, USED, derive
+from tests.unit.survey.thumbnails import GONE, PATTERNS, USED, derive
 
 IN_DRAFT = "photos/2026/02/café.jpg"
 VALUES = {

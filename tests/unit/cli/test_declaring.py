@@ -1,3 +1,5 @@
+"""`scan --declare` writes handlers that load, without a password, and with all names as text."""
+
 import re
 import tomllib
 from contextlib import ExitStack, closing
