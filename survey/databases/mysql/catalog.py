@@ -65,7 +65,7 @@ def describe_tables(connection: Connection) -> dict[str, Table]:
     # Without the engine, MariaDB opens no definition, and calls a system-versioned table a base table.
     listed = "SELECT table_name, table_type, engine FROM information_schema.tables WHERE table_schema = DATABASE()"
     kinds = {name: kind for name, kind, _ in _ask_for_text(connection, listed)}
-    own_views = {name for name, kind in kinds.items() if "VIEW" in kind} - _list_views_of_other_databases(connection)
+    own_views = {name for name, kind in kinds.items() if "VIEW" in kind} - _list_views_to_read(connection)
     tables = {name: Table(name, kind == "SYSTEM VERSIONED") for name, kind in kinds.items() if name not in own_views}
     columns = """SELECT table_name, column_name, data_type, character_set_name, collation_name
                  FROM information_schema.columns WHERE table_schema = DATABASE() ORDER BY ordinal_position"""
@@ -85,14 +85,14 @@ def describe_tables(connection: Connection) -> dict[str, Table]:
     return tables
 
 
-def _list_views_of_other_databases(connection: Connection) -> set[str]:
-    """Return the views that show rows from elsewhere, and so are read like tables."""
+def _list_views_to_read(connection: Connection) -> set[str]:
+    """Return the views that are read like tables, because their definitions are hidden or lead to another database."""
     views = """SELECT table_name, table_schema, view_definition FROM information_schema.views
                WHERE table_schema = DATABASE()"""
     return {
         name.decode()
         for name, own, definition in ask(connection, views)
-        if set(_DATABASE_OF_SOURCE.findall(definition or b"")) - {own}
+        if not definition or set(_DATABASE_OF_SOURCE.findall(definition)) - {own}
     }
 
 

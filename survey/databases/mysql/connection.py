@@ -36,6 +36,7 @@ _LOGIN = (Failure.PERMISSION, "check the user, and the password in the address o
 _GRANT = (Failure.PERMISSION, "grant the user SELECT on what it has to read")
 _MIGRATION = (Failure.UNREACHABLE, "try again when the migration or the lock has ended")
 _NETWORK = (Failure.UNREACHABLE, "check that the server runs at this address, and its ssl-mode and ssl-ca")
+_VIEW = (Failure.REFUSED, "repair or drop the view; granting the user SHOW VIEW may do, too")
 _OTHER = (Failure.REFUSED, "try again, and see the server's log if it stays so")
 _EXPLANATIONS = frozendict(
     {
@@ -49,6 +50,8 @@ _EXPLANATIONS = frozendict(
         1045: _LOGIN,
         1049: (Failure.NOT_FOUND, "correct the database's name in the address"),
         1143: _GRANT,  # a column is denied
+        1356: _VIEW,
+        1449: _VIEW,  # its definer is gone
         1698: _LOGIN,
         2003: _NETWORK,
         2006: _NETWORK,

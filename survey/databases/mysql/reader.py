@@ -70,12 +70,12 @@ class MysqlDatabase:
 
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
         tables = self._describe_tables()
-        definitions = fetch_definitions(self._connection, self._name) if any(map(is_definitions, columns)) else []
+        definitions = fetch_definitions(self._connection) if any(map(is_definitions, columns)) else []
         columns = [each for each in columns if not is_definitions(each)]
         for column in columns:
             if column.table not in tables or column.name not in tables[column.table].fields:
                 problem = f"the server cannot open {column.label} of {self.title}"
-                remedy = "try again after a migration, and otherwise repair or drop the table"
+                remedy = "try again after a migration, or repair or drop it; for a view, granting SHOW VIEW may do"
                 raise SurveyError(Failure.NOT_FOUND, problem, remedy)
         # Keys must read back as they were written: also a zero date, and the hour that a change of clocks repeats.
         self._connection.fetch(f"SET sql_mode = '', time_zone = '+00:00', group_concat_max_len = {JOINED_BYTES_MAX}")

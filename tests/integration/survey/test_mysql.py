@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from garbagetruck.survey.databases.mysql import tables
-from garbagetruck.survey.errors import Failure
+from garbagetruck.survey.errors import Failure, SurveyError
 from tests.integration.survey.reading import collect, failing, list_mentioned, opened, read_all
 
 NUMBERS = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60) SELECT i FROM n) AS n"
@@ -241,18 +241,23 @@ def test_query_can_only_read_even_with_all_rights(mysql, query):
         assert collect(database.read(database.list_columns())) == {"t.a": [b"a.jpg"]}
 
 
-def test_definitions_mention_files_and_a_hidden_view_is_refused(mysql):
+def test_definitions_mention_files(mysql):
     mysql.run(
         "CREATE TABLE users (avatar VARCHAR(40) DEFAULT 'it''s é.jpg', raw VARBINARY(40) DEFAULT 'binary.jpg')",
         "CREATE VIEW seen AS SELECT 'view.jpg' AS name",
         "CREATE TRIGGER fill BEFORE INSERT ON users FOR EACH ROW SET NEW.avatar = 'trigger.jpg'",
-        f"GRANT TRIGGER ON * TO {mysql.user}",
+        f"GRANT TRIGGER, SHOW VIEW ON * TO {mysql.user}",
     )
-    with failing(Failure.PERMISSION, "view `seen`") as raised:
-        read_all(mysql.dsn)
-    mysql.run(raised.value.remedy.partition(": ")[2])
     paths = {"it's é.jpg", "binary.jpg", "view.jpg", "trigger.jpg"}
     assert list_mentioned(mysql.dsn, *paths, "absent.jpg") == paths
+
+
+def test_view_whose_definition_is_hidden_is_read_or_refused(mysql):
+    mysql.run("CREATE TABLE t SELECT 1 AS id", "CREATE VIEW seen AS SELECT 'a.jpg' AS name FROM t")
+    assert read_all(mysql.dsn) == {"seen.name": [b"a.jpg"]}
+    mysql.run("DROP TABLE t")
+    with pytest.raises(SurveyError, match="SHOW VIEW"):
+        read_all(mysql.dsn)
 
 
 def test_view_of_another_database_is_read(mysql):
