@@ -16,7 +16,7 @@ from garbagetruck.survey.rules.tables import is_history, is_log
 
 FOLDER_SHARE_MIN = 0.25
 FILES_MIN = 3
-"""A column is chosen if it names this share of a folder's files, and at least so many."""
+"""A column is chosen if it names this share of a folder's files, and at least so many or one with each value."""
 VALUES_SHARE_MIN = 0.5
 """A column with few files is chosen if this share of its values are paths of files."""
 BARE_NAMES_SHARE_MIN = 0.1
@@ -53,7 +53,7 @@ def choose_columns(files: Files, found: Mapping[Column, Names]) -> list[Column]:
         for (group, column), count in best.items()
         if _has_mostly_paths(found[column], paths[column])
         or (
-            count >= max(FILES_MIN, sizes[group] * FOLDER_SHARE_MIN)
+            count >= max(min(FILES_MIN, found[column].values), sizes[group] * FOLDER_SHARE_MIN)
             and not _has_titles(found[column], outranked[column])
         )
     ]

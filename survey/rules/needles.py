@@ -20,6 +20,10 @@ from garbagetruck.survey.rules.spelling import list_spellings, strip_punctuation
 _TOKEN = re.compile(rb"[\w-]+")
 _IS_RANDOM = re.compile(rb"[a-z][A-Z]|[A-Za-z][0-9]|[0-9][A-Za-z]|[0-9]{11}|[A-Za-z]{16}")
 """Matches within a token that is not just words and numbers."""
+_IS_SURELY_RANDOM = re.compile(
+    rb"(?:.*?(?:[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z]))){3}|.*?(?:[0-9]{11}|[A-Za-z]{24})"
+)
+"""Matches a token that changes between cases and digits three times. `productImages` is the folder of a whole table."""
 _ID_IN_A_NAME = re.compile(rb"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9A-Za-z]{20,}+")
 
 
@@ -82,5 +86,7 @@ def _is_id(word: bytes) -> bool:
 def _list_ids(path: bytes) -> Iterator[bytes]:
     """Yield the folders whose names are ids, and the ids within the file's name, as in `ID_large.jpg`."""
     *folders, name = path.split(b"/")
-    yield from (each for each in folders if len(each) >= ID_BYTES_MIN and _is_id(each))
+    yield from (
+        each for each in folders if len(each) >= ID_BYTES_MIN and _is_id(each) and _IS_SURELY_RANDOM.match(each)
+    )
     yield from _ID_IN_A_NAME.findall(name)

@@ -71,6 +71,16 @@ def test_row_that_names_a_folder_mentions_its_files(path, value):
     assert find_mention(path, {"jobs.folder": [value]}) == "jobs.folder"
 
 
+@pytest.mark.parametrize("folder", ["productImages", "uploads_2024q1", "profilephotographs"])
+def test_folder_of_words_is_no_id(folder):
+    assert not find_mention(f"{folder}/lost.jpg", {}, [f"{folder}/{each}.jpg" for each in "abc"])
+
+
+def test_column_of_two_base_names_is_chosen_if_both_fit():
+    paths = ["up/a.jpg", "up/b.jpg", "up/c.jpg"]
+    assert choose(paths, {"photos.name": ["a.jpg", "b.jpg"], "notes.title": ["c.jpg", "other"]}) == ["photos.name"]
+
+
 def test_plain_word_or_year_names_no_folder():
     assert not find_mention("photos/a.jpg", {"settings.value": ["photos", "photos/"]})
     assert not find_mention("2026/a.jpg", {"settings.value": ["2026"]})
