@@ -14,7 +14,7 @@ from garbagetruck.survey.rules.choosing import choose_columns
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import Names, collect_names, find_highest_claims
-from garbagetruck.survey.rules.needles import Needles
+from garbagetruck.survey.rules.needles import Needles, is_owners_id
 from garbagetruck.survey.rules.paths import fold_path, list_folders
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.tables import is_log
@@ -75,8 +75,9 @@ def _list_held_files(files: Files, names: Names, highest: bytes) -> Iterable[int
     """Yield the files that a column fits in a way that a search for their names might not find."""
     yield from (file for file, claim in enumerate(names.claims) if claim > claims.SHARED_ID)
     for crowd in names.crowds:
-        # If rows name some files under an id, it is their owner's. Otherwise it is that of a row with a whole folder.
-        if crowd.claim == claims.SHARED_ID and not any(claims.is_naming(highest[file]) for file in crowd.files):
+        if crowd.claim == claims.SHARED_ID and not is_owners_id(
+            crowd.files, lambda file: claims.is_naming(highest[file])
+        ):
             yield from crowd.files
     if names.folders:
         for file, claim in enumerate(highest):

@@ -6,7 +6,7 @@ that is an id is searched for without its extension.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 
 from garbagetruck.survey.rules import claims
@@ -46,19 +46,26 @@ class Needles:
         return {spelling for part in parts for spelling in list_spellings(part)}
 
     def _is_owners(self, word: bytes) -> bool:
-        """Return True for an id of many files, of which rows account for some. It says nothing of the others."""
         if word in self._is_owners_by_id:
             return self._is_owners_by_id[word]
         files = self._files_by_id.find(word)
         if len(files) <= FEW_FILES_MAX:
             return False
-        self._is_owners_by_id[word] = any(map(self._is_needed, files))
+        self._is_owners_by_id[word] = is_owners_id(files, self._is_needed)
         return self._is_owners_by_id[word]
 
     @cached_property
     def _files_by_id(self) -> Index:
         paths = enumerate(self._files.list_raw_paths())
         return Index.of_pairs((word, file) for file, path in paths for word in set(_list_ids(path)))
+
+
+def is_owners_id(files: Sequence[int], is_needed: Callable[[int], bool]) -> bool:
+    """Return True if rows account for most of the many files with one id, so that it says nothing of the others.
+
+    Otherwise it may be the id of one row that has a whole folder, such as a document with its pages.
+    """
+    return 2 * sum(map(is_needed, files)) >= len(files)
 
 
 def _list_for_named_file(path: bytes, name: bytes, evidence: Evidence) -> set[bytes]:

@@ -10,6 +10,7 @@ from garbagetruck.cli.scan.databases.findings import FileClass, Findings
 from garbagetruck.cli.scan.databases.summary import Counts, Summary
 from garbagetruck.cli.scan.guards import UNMATCHED_SHARE_MAX, Doubt
 from garbagetruck.cli.scan.report import OTHERS, PREFIXES_MAX
+from garbagetruck.survey.databases.definitions import is_definitions
 
 NEWER_FILES_MIN = 20
 NEWER_BY_S = 86_400
@@ -64,10 +65,10 @@ def _describe_columns_without_files(findings: Findings) -> str:
 
 
 def _describe_mentions(findings: Findings) -> str:
-    """A young file stays anyway, and a symbolic link is no sign that a column was overlooked."""
+    """A young file stays anyway, and a link or a default is no sign that a column was overlooked."""
     changed_s = findings.look.files.changed_s
     old = (file for file in findings.list_files(FileClass.MENTIONED) if changed_s[file] <= findings.young_after_s)
-    in_rows = (file for file in old if findings.look.mentions[file])
+    in_rows = (file for file in old if (column := findings.look.mentions[file]) and not is_definitions(column))
     first = next(in_rows, None)
     if first is None:
         return ""

@@ -15,6 +15,8 @@ from garbagetruck.survey.databases.mysql.connection import Connection, quote
 from garbagetruck.survey.databases.mysql.snapshots import keeping_snapshot, release_locks
 from garbagetruck.survey.rules.columns import SEPARATOR, Column, Text, spell_binary
 
+SMALL_TABLE_ROWS_MAX = 5_000
+"""One statement reads a column of such a table whole, so it needs no snapshot."""
 ROWS_FIRST = 1000
 ROWS_MAX = 50_000
 GROWTH_MAX = 4
@@ -41,6 +43,11 @@ class TableReader:
         if not self._table.key:
             yield from self._stream(self._columns, "TRUE")
             return
+        if not self._find_bound("TRUE", SMALL_TABLE_ROWS_MAX):
+            texts, size = self._join("TRUE")
+            if size <= JOINED_BYTES_MAX:
+                yield from self._complete(texts, "TRUE")
+                return
         with keeping_snapshot(self._connection):
             yield from self._read_ranges(self._table.key)
 
@@ -55,14 +62,18 @@ class TableReader:
             if size > JOINED_BYTES_MAX and rows > 1:
                 rows = fitting
                 continue
-            yield from texts
-            joined = {each.column for each in texts}
-            yield from self._stream([each for each in self._columns if each not in joined], condition)
+            yield from self._complete(texts, condition)
             release_locks(self._connection)
             if not bound:
                 return
             self.has_used_key = True
             after, rows = _compare(key, bound, ">", ">"), fitting
+
+    def _complete(self, texts: Sequence[Text], condition: str) -> Iterator[Text]:
+        """Yield the columns that the server has joined, and then the others."""
+        yield from texts
+        joined = {each.column for each in texts}
+        yield from self._stream([each for each in self._columns if each not in joined], condition)
 
     def _find_bound(self, after: str, rows: int) -> list[str]:
         """Return the literals of the key that lies so many rows further on, or none if the table ends before it."""

@@ -7,7 +7,10 @@ from garbagetruck.survey.databases.postgres.values import decode, write_encoded
 from garbagetruck.survey.rules.columns import Text
 
 _DEFINITIONS = """
-SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef
+SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef JOIN pg_class ON pg_class.oid = adrelid
+    WHERE relpersistence <> 't' AND pg_attrdef.adnum IN (
+        SELECT attnum FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+        WHERE attrelid = adrelid AND typcategory NOT IN ('B', 'D', 'N'))
 UNION ALL SELECT typdefault FROM pg_type WHERE oid >= 16384 AND typdefault IS NOT NULL
 UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= 16384
 UNION ALL SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE NOT tgisinternal

@@ -16,6 +16,7 @@ UUID = "6ccd780c-baba-1026-9564-5b8c656024db"
 @pytest.fixture
 def short_ranges(monkeypatch):
     monkeypatch.setattr(tables, "ROWS_FIRST", 3)
+    monkeypatch.setattr(tables, "SMALL_TABLE_ROWS_MAX", 1)
     monkeypatch.setattr(tables, "ROWS_MAX", 7)
 
 
@@ -176,6 +177,15 @@ def test_migration_that_may_hide_rows_voids_the_reading(mysql, change):
         mysql.run(*change.split(";"))
         with failing(Failure.UNREACHABLE, "migration"):
             list(texts)
+
+
+def test_dropped_table_without_text_does_not_void_the_reading_of_a_small_one(mysql):
+    mysql.run("CREATE TABLE t (i INT PRIMARY KEY, a TEXT) SELECT 1 AS i, 'a' AS a", "CREATE TABLE scratch (i INT)")
+    with opened(mysql.dsn) as database:
+        texts = database.read(database.list_columns()[:1])
+        assert next(texts).values == b"a"
+        mysql.run("DROP TABLE scratch")
+        assert list(texts) == []
 
 
 @pytest.mark.parametrize("engine", ["InnoDB", pytest.param("MyISAM", marks=pytest.mark.long)])

@@ -68,7 +68,7 @@ def test_log_is_given_only_if_nothing_else_mentions_the_file():
     ],
 )
 def test_row_that_names_a_folder_mentions_its_files(path, value):
-    assert find_mention(path, {"jobs.folder": [value]}) == "jobs.folder"
+    assert find_mention(path, {"jobs.folder": [value, "other"]}) == "jobs.folder"
 
 
 @pytest.mark.parametrize("folder", ["productImages", "uploads_2024q1", "profilephotographs"])
@@ -90,6 +90,11 @@ def test_id_of_many_files_mentions_them_unless_it_is_their_owners():
     others = [f"{UUID}/{each}.jpg" for each in range(20)]
     assert not find_mention(f"users/{UUID}/lost.jpg", {"users.id": [UUID]}, [f"users/{each}" for each in others])
     assert all(look_at([f"videos/{each}" for each in others], {"videos.id": [UUID]}).mentions)
+
+
+def test_id_of_a_row_mentions_its_many_files_although_one_is_named():
+    paths = [f"d/{UUID}/doc.pdf", *(f"d/{UUID}/page-{each}.png" for each in range(20))]
+    assert all(look_at(paths, {"docs.path": paths[:1]}).mentions[1:])
 
 
 def test_database_is_read_once_if_it_names_every_file():

@@ -1,6 +1,7 @@
 """Whatever can hold text is listed, and all of it is read."""
 
 import asyncpg
+import psycopg
 import pytest
 
 from garbagetruck.survey.databases.interface import TEXT_BYTES
@@ -139,6 +140,15 @@ def test_definitions_mention_files(rig):
         CREATE TRIGGER fill BEFORE INSERT ON users FOR EACH ROW EXECUTE FUNCTION fill('trigger.jpg')""")
     paths = {"domain.jpg", "it's é.jpg", "view.jpg", "routine.jpg", "trigger.jpg"}
     assert list_mentioned(rig.get_dsn(), *paths, "absent.jpg") == paths
+
+
+def test_locked_temporary_table_holds_up_no_reading(rig):
+    rig.run("CREATE TABLE photos (key text DEFAULT 'default.jpg')")
+    with psycopg.connect(rig.get_dsn()) as other:
+        other.execute("CREATE TEMP TABLE work (name text DEFAULT 'x')")
+        other.commit()
+        other.execute("TRUNCATE work")
+        assert list_mentioned(rig.get_dsn(), "default.jpg") == {"default.jpg"}
 
 
 @pytest.mark.parametrize("has_column_grants", [False, True])
