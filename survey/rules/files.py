@@ -58,11 +58,6 @@ class Files:
     def get_raw_path(self, number: int) -> bytes:
         return bytes(self._paths[self._starts[number] : self._starts[number + 1] - 1])
 
-    def join_paths(self, numbers: Iterable[int]) -> bytes:
-        """Return the raw paths of these files, joined by NULs."""
-        paths, starts = self._paths, self._starts
-        return b"".join([paths[starts[each] : starts[each + 1]] for each in numbers])[:-1]
-
     def list_raw_paths(self, convert: Callable[[bytes], bytes] = bytes) -> Iterator[bytes]:
         """Yield each path, or what `convert` makes of it. That gets many at once, joined by NULs, which is quicker."""
         return chain.from_iterable(self._convert_batches(convert))

@@ -1,7 +1,6 @@
 """Collects what the values of columns claim of each file."""
 
 import re
-from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -100,8 +99,7 @@ class _Collector:
         if self._exact:
             highest = _take_highest(len(self._files), self._exact.values())
             without_path = (file for file, claim in enumerate(highest) if not claim)
-            fitting = self._exact_paths.find_paths_that_may_fit(without_path, set(highest) - {claims.NONE})
-            shared = array("I", filter(highest.__getitem__, fitting))
+            shared = self._exact_paths.find_paths_that_may_fit(without_path, set(highest) - {claims.NONE})
             for column, claimed in self._exact.items():
                 names = self._found[column]
                 for file in filter(claimed.__getitem__, shared):
