@@ -23,6 +23,7 @@ MEASURED_FOLDERS = (
     "garbagetruck",
     "proto",
     "storage",
+    "survey",
     "testing",
 )
 NOT_CODE = {"__pycache__", "node_modules"}

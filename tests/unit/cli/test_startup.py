@@ -24,7 +24,15 @@ try:
 finally:
     print("collects" * gc.isenabled(), *sys.modules, file=sys.stderr)
 """
-HEAVY = {"pydantic", "rich", "yaml", "garbagetruck.cluster", "garbagetruck.storage", "garbagetruck.chaos"}
+HEAVY = {
+    "pydantic",
+    "rich",
+    "yaml",
+    "garbagetruck.cluster",
+    "garbagetruck.storage",
+    "garbagetruck.survey",
+    "garbagetruck.chaos",
+}
 
 
 def run(line):
