@@ -10,6 +10,7 @@ import re
 import shlex
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 
@@ -44,6 +45,8 @@ BLANKS = {
     "$ns": "default",
     "ip-10-0-0-1.ec2.internal": "web-" + "0" * 16,
     "$FILE": "used",
+    "$DATABASE_URL": "sqlite:app.db",
+    "--folder media": "--folder /srv/uploads",
     "NAME": "default",
     "/var/scratch": "/srv/uploads",
     "'…'": "--folder /srv/uploads --cleanup 'file:path={path}'",
@@ -130,6 +133,8 @@ def operator(tmp_path_factory):
             "printf 'id,path\\n8,listed.jpg\\n' > listed.csv && mkdir rehearsal",
             *(f"garbagetruck namespace set {each}" for each in ("datasets", "builds", "billing")),
         )
+        with contextlib.closing(sqlite3.connect(made.site.desk / "app.db")) as database:
+            database.execute("CREATE TABLE uploads AS SELECT 'used' AS path")
         yield made
 
 
@@ -137,7 +142,9 @@ def calls_no_node(command):
     """It works on files or on another store, or runs as a service."""
     is_of_a_file = command.name == "snapshot verify" and command.arguments
     is_elsewhere = command.flags & {"--from", "--offline", "--bucket"}
-    return "--endpoints" not in command.options or command.name == "worker" or is_of_a_file or is_elsewhere
+    is_first_look = "--database" in command.flags and "--cleanup" not in command.flags
+    is_service = command.name == "worker"
+    return "--endpoints" not in command.options or is_service or is_of_a_file or is_elsewhere or is_first_look
 
 
 def is_only_named(command):
