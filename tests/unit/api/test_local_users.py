@@ -21,6 +21,8 @@ pytestmark = needs_root
 
 needs_ipv6 = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 RESET_ON_CLOSE = (socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+OWN_PORT = ("127.0.0.1", 0)
+"""A port that is bound can be bound again later. One that `connect` chooses may be shared with other connections."""
 
 
 @pytest.fixture
@@ -77,7 +79,7 @@ def test_i21_only_the_own_user_and_root_are_known(users, listens, dials):
 
 @pytest.mark.parametrize("resets", [False, True])
 def test_i21_closed_socket_is_not_roots(users, server, resets):
-    with connected(server, BOB) as (caller, ends):
+    with connected(server, BOB, source=OWN_PORT) as (caller, ends):
         if resets:
             caller.setsockopt(*RESET_ON_CLOSE)
         caller.close()
@@ -88,7 +90,7 @@ def test_i21_closed_socket_is_not_roots(users, server, resets):
 
 
 def test_i21_reused_port_has_its_new_owner(users, server):
-    with connected(server, ANN) as (caller, ends):
+    with connected(server, ANN, source=OWN_PORT) as (caller, ends):
         assert users.find_owner(*ends) is Owner.OWN_USER
         caller.setsockopt(*RESET_ON_CLOSE)
         caller.close()
