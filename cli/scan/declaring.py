@@ -80,12 +80,11 @@ def render_handlers(
 
 def _explain_missing_columns(look: FirstLook) -> SurveyError:
     if not look.files:
-        problem, remedy = "the place has no files", "scan it once the application has stored some"
+        problem = "the place has no files"
+        remedy = "scan it once the application has stored some"
     elif not any(look.has_text.values()):
-        problem, remedy = (
-            "the database has no text at all",
-            "check that --database is the one that the application uses",
-        )
+        problem = "the database has no text at all"
+        remedy = "check that --database is the one that the application uses"
     else:
         problem = "no column names the files"
         remedy = "check that the place and the database belong together; if paths are made from ids, write a `query`"

@@ -63,7 +63,11 @@ def _describe_s3(url: ObjectUrl, endpoint: str) -> list[str]:
         lines += explain("The nodes refuse http:// to another machine, unless you add insecure_plaintext = true.")
     if not region:
         lines += explain("Correct this if the bucket lies in another region.")
-    fence = "etag" if aws else "gcs" if host == _GOOGLE else "none"
+    fence = "none"
+    if aws:
+        fence = "etag"
+    elif host == _GOOGLE:
+        fence = "gcs"
     return [
         *lines,
         f"region = {quote(region or 'us-east-1')}",

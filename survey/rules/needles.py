@@ -82,10 +82,11 @@ def _list_for_named_file(path: bytes, name: bytes, evidence: Evidence) -> set[by
 
 def _strip_extension_of_id(name: bytes) -> bytes:
     stem = strip_extension(name)
-    return stem if _is_id(stem) else name
+    return stem if _may_be_id(stem) else name
 
 
-def _is_id(word: bytes) -> bool:
+def _may_be_id(word: bytes) -> bool:
+    """This accepts more than `shapes.is_id`, because a word that is wrongly taken for an id only spares a file."""
     is_long_token = len(strip_punctuation(word)) >= ID_BYTES_MIN and _TOKEN.fullmatch(word)
     return bool(is_long_token and _IS_RANDOM.search(word))
 
@@ -94,6 +95,6 @@ def _list_ids(path: bytes) -> Iterator[bytes]:
     """Yield the folders whose names are ids, and the ids within the file's name, as in `ID_large.jpg`."""
     *folders, name = path.split(b"/")
     yield from (
-        each for each in folders if len(each) >= ID_BYTES_MIN and _is_id(each) and _IS_SURELY_RANDOM.match(each)
+        each for each in folders if len(each) >= ID_BYTES_MIN and _may_be_id(each) and _IS_SURELY_RANDOM.match(each)
     )
     yield from _ID_IN_A_NAME.findall(name)
