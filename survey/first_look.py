@@ -10,6 +10,7 @@ from garbagetruck.survey.databases.definitions import is_definitions
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.reading import read_all_text
 from garbagetruck.survey.rules import claims
+from garbagetruck.survey.rules.absent import AbsentNames
 from garbagetruck.survey.rules.choosing import choose_columns
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.files import Files
@@ -36,6 +37,8 @@ class FirstLook:
     """For each file that they do not name, a column that mentions it. It is a log's only if no other table does."""
     has_text: Mapping[str, bool]
     """For each database's title, whether it has any value at all."""
+    absent: AbsentNames
+    """The names in all columns but those of logs for which the place has no file."""
 
     def is_named(self, file: int) -> bool:
         return claims.is_naming(self.claims[file])
@@ -68,7 +71,8 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
         mentions[file] = column
     with_text = {column.database for column, names in found.items() if names.values and not is_definitions(column)}
     has_text = {each.title: each.title in with_text for each in databases}
-    return FirstLook(files, chosen, highest, mentions, has_text)
+    absent = AbsentNames(names.absent for column, names in found.items() if column in chosen or not is_log(column))
+    return FirstLook(files, chosen, highest, mentions, has_text, absent)
 
 
 def _list_held_files(files: Files, names: Names, highest: bytes) -> Iterable[int]:

@@ -1,7 +1,7 @@
 """A hash table from keys to files, which takes about 20 bytes for an entry where a `dict` takes over 100."""
 
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Self
 
 NONE = -1
@@ -12,7 +12,7 @@ class Index:
 
     __slots__ = ("_earlier", "_files", "_hashes", "_latest", "_slot_mask")
 
-    def __init__(self, keys: Iterable[bytes], files: Sequence[int]) -> None:
+    def __init__(self, keys: Iterable[Hashable], files: Sequence[int]) -> None:
         """`files` has the file of each key."""
         self._hashes = array("q", map(hash, keys))
         self._files = files
@@ -37,7 +37,7 @@ class Index:
 
         return cls(list_keys(), files)
 
-    def find(self, key: bytes) -> list[int]:
+    def find(self, key: Hashable) -> list[int]:
         hashed = hash(key)
         found = []
         entry = self._latest[hashed & self._slot_mask]

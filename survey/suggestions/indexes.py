@@ -38,6 +38,10 @@ class Indexes:
         folder = next(self._list_folders(path), None) if self._by_folder else None
         return None if folder is None else Index(self._by_folder[folder], self._named_counts[folder] > FEW_FILES_MAX)
 
+    def find_at_top(self) -> int | None:
+        """Return an index at the top of the place, which may list any file."""
+        return self._by_folder.get(b"")
+
     def _list_folders(self, path: bytes) -> Iterator[bytes]:
         """Yield the folders above a file that have an index. One at the top of the place lists only files there."""
         return filter(self._by_folder.__contains__, list_folders(path) if b"/" in path else [b""])

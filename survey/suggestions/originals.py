@@ -62,7 +62,7 @@ class Originals:
 
     def find(self, path: bytes, file: int) -> Iterator[Match]:
         """Yield the originals that the file with this path may have, beginning with the closest fit."""
-        for start, end in _list_spans(path):
+        for start, end in list_spans(path):
             word = path[start:end]
             if self._may_be_key[hash(word) % len(self._may_be_key)]:
                 for scope in _list_scopes(path[:start].rpartition(b"/")[0]):
@@ -91,7 +91,7 @@ def _list_scopes(folder: bytes) -> tuple[bytes, ...]:
     return _ANYWHERE, folder + b"/", folder.rpartition(b"/")[0] + b"/", take_varying_segments(folder)
 
 
-def _list_spans(path: bytes) -> Iterator[tuple[int, int]]:
+def list_spans(path: bytes) -> Iterator[tuple[int, int]]:
     """Yield the parts of a path that may be a key: before a suffix, after a prefix, and as a folder."""
     start = path.rfind(b"/") + 1
     cuts = [each.start() for each in _SEPARATOR.finditer(path, start + 1)]

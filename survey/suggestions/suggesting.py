@@ -40,7 +40,8 @@ def suggest(
     for query in queries.values():
         is_held = bytes(held or bool(matched) for held, matched in zip(is_held, query.matched, strict=True))
     outlook = _Outlook(look, derived, is_held, searches.find_mentions(), searches.logs)
-    standings = outlook.list_standings(in_drafts, searches.find_known_by_id(outlook.mentions).union(needed))
+    unfound = searches.find_known_by_id(outlook.mentions).union(needed, derived.from_absent)
+    standings = outlook.list_standings(in_drafts, unfound)
     folders = choose_folders(look.files, derived.shapes, standings)
     is_freed = bytes(
         outlook.is_loose(file) and changed_s <= young_after_s and may_go_unnamed(look.files.get_path(file), folders)

@@ -11,6 +11,7 @@ from garbagetruck.cli.scan.databases.summary import Counts, Summary
 from garbagetruck.cli.scan.guards import UNMATCHED_SHARE_MAX, Doubt
 from garbagetruck.cli.scan.report import OTHERS, PREFIXES_MAX
 from garbagetruck.survey.databases.definitions import is_definitions
+from garbagetruck.survey.suggestions.indexes import Indexes
 
 NEWER_FILES_MIN = 20
 NEWER_BY_S = 86_400
@@ -27,12 +28,13 @@ def find_doubts(summary: Summary, unreadable: str) -> dict[Doubt, str]:
     `unreadable` describes a symbolic link that could not be followed, if there is one.
     """
     findings = summary.findings
+    unverified = (_describe_newer_files(findings), _describe_unread_index(findings), unreadable)
     found = {
         Doubt.EMPTY: _describe_database_without_names(findings),
         Doubt.UNMATCHED: _describe_columns_without_files(findings),
         Doubt.LOOKALIKE: _describe_mentions(findings),
         Doubt.MAJORITY: _describe_unexplained_folders(summary),
-        Doubt.UNVERIFIED: ". And ".join(filter(None, (_describe_newer_files(findings), unreadable))),
+        Doubt.UNVERIFIED: ". And ".join(filter(None, unverified)),
     }
     return {doubt: text for doubt, text in found.items() if text}
 
@@ -116,3 +118,18 @@ def _describe_newer_files(findings: Findings) -> str:
         f"{newer:,} unexplained files were modified over a day after the newest file that a row names; the database"
         " may be an old copy, or the application may have moved to another one"
     )
+
+
+def _describe_unread_index(findings: Findings) -> str:
+    """An index with a folder of its own has spared that. One that shares its folder may list any file there."""
+    files, classes = findings.look.files, findings.classes
+    indexes = Indexes(files, lambda file: classes[file] in _IN_USE, lambda file: classes[file] == FileClass.MENTIONED)
+    for file in findings.list_files(FileClass.UNEXPLAINED):
+        nearest = indexes.find(files.get_raw_path(file))
+        index = nearest.file if nearest else indexes.find_at_top()
+        if index is not None:
+            return (
+                f"the playlist or page {findings.get_name(index)!r} is in use, and the scan reads no file; check that"
+                f" no such file lists unexplained ones, such as {findings.get_name(file)!r}"
+            )
+    return ""

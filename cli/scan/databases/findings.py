@@ -5,6 +5,7 @@ Invariant: a file's class only ever moves towards the start of `FileClass`, wher
 
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
+from itertools import chain
 from typing import NamedTuple, Self
 
 from garbagetruck.cli.scan.inventory import parent_folders
@@ -77,9 +78,10 @@ class Findings:
         needed = self.list_needed_elsewhere().union(*map(self.list_files, (FileClass.TRACKED, FileClass.KEPT)))
         if needed != self._needed:
             self._needed = needed
-            for file, original in enumerate(find_derived(self.look, needed=needed).originals):
-                if original != NO_FILE:
-                    self.protect(file, FileClass.DERIVED)
+            derived = find_derived(self.look, needed=needed)
+            from_present = (file for file, original in enumerate(derived.originals) if original != NO_FILE)
+            for file in chain(from_present, derived.from_absent):
+                self.protect(file, FileClass.DERIVED)
 
     def list_needed_elsewhere(self) -> set[int]:
         """Return the files that a link, a list or the like needs."""

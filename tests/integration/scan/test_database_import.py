@@ -11,6 +11,7 @@ from garbagetruck.cli.scan.databases.looking import DatabaseScan
 from tests.integration.scan.applications import PHOTOS, insert, read_classes
 
 IMPORTING = "--database sqlite:app.db --import-file garbage"
+MANY = [f"photos/{number}-of-many.jpg" for number in range(30)]
 
 
 @pytest.fixture(autouse=True)
@@ -72,6 +73,48 @@ def test_thumbnail_stays_with_an_original_that_a_list_or_the_cluster_needs(site)
     assert list_written() == ["photos/lost.jpg"]
 
 
+@pytest.mark.parametrize(
+    ("value", "made"),
+    [
+        ("photos/sunset.jpg", "photos/sunset.webp"),
+        ("https://cdn.example/photos/Sun%20set.JPG?v=2", "photos/sun set.avif"),
+        ('{"sizes": ["photos/dawn.jpg", "photos/sunset.jpg"]}', "photos/sunset.jpg.webp"),
+        ("originals/sunset.png", "photos/sunset-150x150.jpg"),
+        ("originals/sunset.png", "photos/thumb_sunset.jpg"),
+        ("originals/sunset.mov", "photos/sunset_watermarked.mp4"),
+    ],
+)
+@pytest.mark.parametrize("column", ["photos.key", "uploads.source"])
+def test_file_stays_if_its_original_is_named_but_not_in_the_scanned_part(site, column, value, made):
+    site.plant(*MANY, made, "originals/sunset.png", "originals/sunset.mov")
+    insert("photos.key", *MANY)
+    insert(column, value)
+    assert read_classes(site.scan(f"{IMPORTING} --prefix photos/").stdout)["derived"] == [made]
+    assert list_written() == ["photos/lost.jpg"]
+
+
+def test_absent_original_spares_no_second_upload_and_counts_for_nothing_in_a_log(site):
+    site.plant(*MANY, "photos/sunset_a8Hs7Kd.jpg", "photos/dawn-150x150.jpg")
+    insert("photos.key", *MANY, "photos/sunset.jpg")
+    insert("admin_log.object", "photos/dawn.jpg")
+    site.scan(IMPORTING)
+    assert list_written() == ["photos/dawn-150x150.jpg", "photos/lost.jpg", "photos/sunset_a8Hs7Kd.jpg"]
+
+
+@pytest.mark.parametrize("index", ["master.m3u8", "photos/gallery.html"])
+def test_page_that_may_list_an_unexplained_file_is_unverified(site, index):
+    site.plant(*MANY, index)
+    insert("photos.key", *MANY, index)
+    assert find_doubts(site) == ["unverified"]
+
+
+def test_page_in_another_folder_raises_no_doubt(site):
+    site.plant("pages/17/index.html")
+    insert("photos.key", "pages/17/index.html")
+    site.scan(IMPORTING)
+    assert list_written() == ["photos/lost.jpg"]
+
+
 def test_database_is_read_after_the_cluster_was_asked(site, monkeypatch):
     lease = site.truck.acquire("upload", ttl="20d", cleanup="file:path=photos/upload.jpg")
     site.plant("photos/upload.jpg")
@@ -120,10 +163,9 @@ def test_database_that_names_nothing_is_empty(site):
 
 
 def test_large_column_does_not_hide_an_unmatched_one(site):
-    many = [f"photos/{number}-of-many.jpg" for number in range(30)]
     papers = [f"papers/{each}.pdf" for each in ("lease", "invoice", "permit")]
-    site.plant(*many, *papers)
-    insert("photos.key", *many)
+    site.plant(*MANY, *papers)
+    insert("photos.key", *MANY)
     insert("papers.file", *papers, "papers/absent.pdf")
     assert find_doubts(site) == ["unmatched"]
 

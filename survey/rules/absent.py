@@ -1,0 +1,39 @@
+"""Remembers the *absent* names: values that look like a file's name, and fit no file of the place.
+
+Such a file may lie outside the listed part, or exist only in other formats. What was made from it is then still in use.
+"""
+
+import re
+from array import array
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from garbagetruck.survey.rules.index import Index
+from garbagetruck.survey.rules.paths import fold_path, has_extension, strip_extension
+
+_EXTENSION = re.compile(rb"\.[A-Za-z][A-Za-z0-9]{1,4}(?=[?#]|\Z)")
+
+
+def hash_stems(strings: Iterable[bytes]) -> Iterator[int]:
+    """Yield a hash of the base name, without its extension, of each string that has one."""
+    for string in strings:
+        if extension := _EXTENSION.search(string):
+            yield _hash(string[: extension.start()])
+
+
+class AbsentNames:
+    """The results of `hash_stems` for some columns."""
+
+    def __init__(self, columns: Iterable[array[int]]) -> None:
+        stems = array("q", chain.from_iterable(columns))
+        self._index = Index(stems, range(len(stems)))
+        self.is_empty = not stems
+
+    def __contains__(self, word: bytes) -> bool:
+        """Return True if the word is an absent name, with any extension or without one."""
+        stems = (word, strip_extension(word)) if has_extension(word) else (word,)
+        return any(self._index.find(_hash(each)) for each in stems)
+
+
+def _hash(path: bytes) -> int:
+    return hash(fold_path(path).rpartition(b"/")[2])
