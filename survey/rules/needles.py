@@ -22,8 +22,12 @@ _IS_RANDOM = re.compile(rb"[a-z][A-Z]|[A-Za-z][0-9]|[0-9][A-Za-z]|[0-9]{11}|[A-Z
 """Matches within a token that is not just words and numbers."""
 _IS_SURELY_RANDOM = re.compile(
     rb"(?:.*?(?:[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z]))){3}|.*?(?:[0-9]{11}|[A-Za-z]{24})"
+    rb"|(?=[^_-]*+\Z).*?[0-9][A-Za-z]"
 )
-"""Matches a token that changes between cases and digits three times. `productImages` is the folder of a whole table."""
+"""Matches one word that has a letter after a digit, or a token that changes between cases and digits three times.
+
+`productImages` and `uploads2026` are the folders of whole tables.
+"""
 _ID_IN_A_NAME = re.compile(rb"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9A-Za-z]{20,}+")
 
 
@@ -65,7 +69,7 @@ def is_owners_id(files: Sequence[int], is_needed: Callable[[int], bool]) -> bool
 
     Otherwise it may be the id of one row that has a whole folder, such as a document with its pages.
     """
-    return 2 * sum(map(is_needed, files)) >= len(files)
+    return 2 * sum(map(is_needed, files)) > len(files)
 
 
 def _list_for_named_file(path: bytes, name: bytes, evidence: Evidence) -> set[bytes]:

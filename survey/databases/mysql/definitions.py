@@ -6,6 +6,7 @@ from garbagetruck.survey.databases.mysql.connection import Connection
 _STATEMENTS = (
     "SELECT view_definition FROM information_schema.views WHERE table_schema = DATABASE()",
     "SELECT column_default FROM information_schema.columns WHERE table_schema = DATABASE()",
+    "SELECT generation_expression FROM information_schema.columns WHERE table_schema = DATABASE()",
     # MySQL shows the default of a binary column in hexadecimal.
     """SELECT UNHEX(SUBSTRING(column_default, 3)) FROM information_schema.columns
        WHERE table_schema = DATABASE() AND column_default LIKE '0x%'""",

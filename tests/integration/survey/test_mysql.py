@@ -59,6 +59,12 @@ def test_every_type_of_text_arrives_as_utf8(mysql, key):
     }
 
 
+def test_expression_of_a_generated_column_is_a_definition(mysql):
+    mysql.run("CREATE TABLE t (a TEXT, shown TEXT AS (IFNULL(a, 'nobody.png')))")
+    with opened(mysql.dsn) as database:
+        assert any(b"nobody.png" in each.values for each in database.read(database.list_columns()))
+
+
 @pytest.mark.parametrize("mysql_server", ["mariadb"], indirect=True)
 @pytest.mark.usefixtures("short_ranges")
 def test_mariadbs_uuids_and_history_count(mysql):

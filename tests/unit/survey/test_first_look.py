@@ -76,6 +76,11 @@ def test_folder_of_words_is_no_id(folder):
     assert not find_mention(f"{folder}/lost.jpg", {}, [f"{folder}/{each}.jpg" for each in "abc"])
 
 
+@pytest.mark.parametrize("word", ["kqzmwhx4rtbnpla", "4kqzmwhxrtbn"])
+def test_folder_with_a_digit_among_its_letters_is_an_id(word):
+    assert find_mention(f"books/{word}/p1.jpg", {"posts.body": [f"read it at /viewer?book={word} now"]})
+
+
 def test_column_of_two_base_names_is_chosen_if_both_fit():
     paths = ["up/a.jpg", "up/b.jpg", "up/c.jpg"]
     assert choose(paths, {"photos.name": ["a.jpg", "b.jpg"], "notes.title": ["c.jpg", "other"]}) == ["photos.name"]
@@ -95,6 +100,11 @@ def test_id_of_many_files_mentions_them_unless_it_is_their_owners():
 def test_id_of_a_row_mentions_its_many_files_although_one_is_named():
     paths = [f"d/{UUID}/doc.pdf", *(f"d/{UUID}/page-{each}.png" for each in range(20))]
     assert all(look_at(paths, {"docs.path": paths[:1]}).mentions[1:])
+
+
+def test_id_is_no_owners_if_rows_name_only_half_of_its_files():
+    paths = [f"d/{UUID}/page-{each}.{kind}" for kind in ("png", "txt") for each in range(8)]
+    assert all(look_at(paths, {"pages.path": paths[:8]}).mentions[8:])
 
 
 def test_database_is_read_once_if_it_names_every_file():
