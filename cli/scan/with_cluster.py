@@ -31,7 +31,7 @@ from garbagetruck.cli.scan.trials import Trial, keep_commands
 from garbagetruck.client import Truck
 from garbagetruck.client.errors import GarbageTruckError
 lazy from garbagetruck.cli.scan.databases import merging
-lazy from garbagetruck.cli.scan.databases.doubts import find_doubts
+lazy from garbagetruck.cli.scan.databases.doubts import describe_unseen_originals, find_doubts
 lazy from garbagetruck.cli.scan.databases.looking import DatabaseScan, open_databases
 lazy from garbagetruck.cli.scan.databases.screen import print_report
 lazy from garbagetruck.cli.scan.databases.summary import CLASSES_WITH_CLUSTER, build_fields, summarize
@@ -120,6 +120,7 @@ class _Scan:
         merging.adopt_classes(findings, inventory)
         summary = summarize(findings)
         doubts = find_doubts(summary, scan.unreadable)
+        add_doubt(doubts, Doubt.UNVERIFIED, describe_unseen_originals(summary, store.place.prefix))
         for doubt, warning in guards.find_reasons_to_distrust_scan(inventory).items():
             if doubt is not Doubt.MAJORITY:  # it has been checked for each folder
                 add_doubt(doubts, doubt, warning)

@@ -10,8 +10,9 @@ from itertools import chain
 
 from garbagetruck.survey.rules.index import Index
 from garbagetruck.survey.rules.paths import fold_path, has_extension, strip_extension
+from garbagetruck.survey.rules.spelling import strip_punctuation
 
-_EXTENSION = re.compile(rb"\.[A-Za-z][A-Za-z0-9]{1,4}(?=[?#]|\Z)")
+_EXTENSION = re.compile(rb"\.[0-9]?[A-Za-z][A-Za-z0-9]{1,6}(?=[?#]|\Z)")
 
 
 def hash_stems(strings: Iterable[bytes]) -> Iterator[int]:
@@ -36,4 +37,4 @@ class AbsentNames:
 
 
 def _hash(path: bytes) -> int:
-    return hash(fold_path(path).rpartition(b"/")[2])
+    return hash(strip_punctuation(fold_path(path).rpartition(b"/")[2]))

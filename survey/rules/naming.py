@@ -1,5 +1,6 @@
 """Collects what the values of columns claim of each file."""
 
+import mimetypes
 import re
 from array import array
 from collections import Counter, defaultdict
@@ -20,6 +21,7 @@ STRING_BYTES_MAX = 8_192
 SPACES_MAX = 20
 """A longer string, or one with more spaces, is prose. It can name a file only by being exactly its path."""
 SAMPLES_MAX = 5
+SAMPLES_TRIED_MAX = 100
 CLAIMS_MAX = 500_000_000
 """The most files times the columns that fit any of them, since each such column has a byte for every file."""
 
@@ -27,6 +29,7 @@ _JSON_OR_ARRAY = re.compile(rb'\s*+(?:\{.*\}|\[.*\]|".*")\s*+', re.DOTALL)
 _JSON_STRING = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?', re.DOTALL)
 """It also matches a string without an end, which would otherwise be read again from each of its quotes."""
 _ELEMENT = re.compile(_JSON_STRING.pattern + rb'|([^\s"{}\[\],][^"{}\[\],]*+)', re.DOTALL)
+_MAY_HAVE_SECRET = re.compile(r"[?=]|:.*@")
 _KEY = re.compile(rb'"\s*:')
 
 
@@ -41,6 +44,7 @@ class Names:
     missing: int = 0
     """How many of them fit no file and no folder."""
     missing_samples: list[str] = field(default_factory=list)
+    """Some of those that look like the names of files."""
     absent: array[int] = field(default_factory=lambda: array("q"))
     """What `hash_stems` makes of the strings that fit nothing."""
     example: tuple[str, int] | None = None
@@ -128,8 +132,9 @@ class _Collector:
         missing = [each for each in rows if each not in fitting]
         names.values += rows.total()
         names.missing += sum(map(rows.__getitem__, missing))
-        for each in missing[: SAMPLES_MAX - len(names.missing_samples)]:
-            names.missing_samples.append(each[:STRING_BYTES_MAX].decode(errors="surrogateescape"))
+        texts = (each.decode(errors="surrogateescape") for each in missing[:SAMPLES_TRIED_MAX])
+        shown = (each for each in texts if _may_be_shown(each, names.example))
+        names.missing_samples += islice(shown, SAMPLES_MAX - len(names.missing_samples))
 
     def _match(self, names: Names, string: bytes) -> bool:
         """Record what a string claims. Return True if it fits a file or a folder."""
@@ -152,6 +157,15 @@ class _Collector:
             names.claims[file] = max(names.claims[file], fit.claim)
         if names.example is None and claims.is_naming(fit.claim):
             names.example = (string.decode(errors="surrogateescape"), fit.files[0])
+
+
+def _may_be_shown(value: str, example: tuple[str, int] | None) -> bool:
+    """Return True if a value is surely meant as a file's name. A column of settings has passwords, too."""
+    if len(value) > STRING_BYTES_MAX or _MAY_HAVE_SECRET.search(value):
+        return False
+    if f".{value.rpartition('.')[2].lower()}" in mimetypes.types_map:
+        return True
+    return example is not None and "." not in example[0] and len(value) == len(example[0])
 
 
 def _check_size(files: int, columns: int) -> None:

@@ -9,7 +9,7 @@ import math
 import re
 from array import array
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.paths import has_extension, strip_extension
 from garbagetruck.survey.rules.shapes import Shapes, is_id, list_ids_in
 from garbagetruck.survey.suggestions.indexes import Indexes
-from garbagetruck.survey.suggestions.originals import Originals, list_spans
+from garbagetruck.survey.suggestions.originals import Match, Originals, list_spans
 from garbagetruck.survey.suggestions.records import NO_FILE
 
 FILES_MIN = 3
@@ -122,7 +122,24 @@ def find_derived(look: FirstLook, logs: Container[Column] = (), needed: Containe
         for file, state in enumerate(states)
         if state >= LOGGED and (originals[file] == NO_FILE or states[originals[file]] >= LOGGED)
     )
-    return Derived(states, originals, is_likely, shapes, finder.select_made_from(look.absent, others))
+    if look.absent.is_empty:
+        return Derived(states, originals, is_likely, shapes)
+    from_absent = array("I", (file for file in others if _is_made_from(look.absent, files.get_raw_path(file))))
+    return Derived(states, originals, is_likely, shapes, from_absent)
+
+
+def _is_made_from(absent: AbsentNames, path: bytes) -> bool:
+    """Nothing but its name is known of an absent file, so only a resemblance counts that other uploads do not have."""
+    name_start = path.rfind(b"/") + 1
+    for start, end in list_spans(path):
+        key = path[start:end]
+        if key not in absent:
+            continue
+        if has_extension(key) or is_id(key):
+            return True
+        if start >= name_start and _HAS_SIZE.search(path[name_start:start] + path[end:]):
+            return True
+    return False
 
 
 def _find_state(look: FirstLook, logs: Container[Column], file: int) -> int:
@@ -154,7 +171,7 @@ class _Finder:
         path = self._files.get_raw_path(file)
         best: tuple[int, _Pattern] | None = None
         for match in self._originals.find(path, file):
-            pattern = self._judge(path, self._files.get_raw_path(match.original), match.start, match.end)
+            pattern = self._judge(path, match)
             if pattern and not pattern.share_min:
                 return match.original, pattern
             if pattern and (not best or pattern.is_plausible > best[1].is_plausible):
@@ -163,22 +180,6 @@ class _Finder:
         if index and index.file != file and not (index.is_among_uploads and self._find_kind(path) in self._named_kinds):
             return index.file, _Pattern(_NO_FORM, 0, is_plausible=True)
         return best
-
-    def select_made_from(self, absent: AbsentNames, files: Iterable[int]) -> Sequence[int]:
-        """Return those of the files that may be derived from an absent one."""
-        if absent.is_empty:
-            return ()
-        return array("I", (file for file in files if self._may_be_made_from(absent, self._files.get_raw_path(file))))
-
-    def _may_be_made_from(self, absent: AbsentNames, path: bytes) -> bool:
-        """Only the name of an absent file is known, so it is taken to have lain where that name stands in the path."""
-        for start, end in list_spans(path):
-            if (key := path[start:end]) in absent:
-                original = path[: path.rfind(b"/", 0, start) + 1] + (key if has_extension(key) else key + b".any")
-                pattern = self._judge(path, original, start, end)
-                if pattern and pattern.is_plausible:
-                    return True
-        return False
 
     def judge_patterns(self, patterns: Mapping[_Pattern, int], counts: Counter[int]) -> dict[int, tuple[bool, bool]]:
         """Return, by a pattern's number, whether its files are likely derived, and whether they may be."""
@@ -195,12 +196,11 @@ class _Finder:
         folder, _, name = path.rpartition(b"/")
         return _Kind(self._shapes.find(folder), name[len(strip_extension(name)) :].lower())
 
-    def _judge(self, path: bytes, original: bytes, start: int, end: int) -> _Pattern | None:
-        """`path[start:end]` is a key of the original."""
-        its_folder, _, its_name = original.rpartition(b"/")
-        folder, _, prefix = path[:start].rpartition(b"/")
-        key = path[start:end]
-        suffix = path[end:]
+    def _judge(self, path: bytes, match: Match) -> _Pattern | None:
+        its_folder, _, its_name = self._files.get_raw_path(match.original).rpartition(b"/")
+        folder, _, prefix = path[: match.start].rpartition(b"/")
+        key = path[match.start : match.end]
+        suffix = path[match.end :]
         kind = self._find_kind(path)
         is_whole_name = key == its_name and has_extension(key)
         is_by_name = key in (its_name, strip_extension(its_name))

@@ -9,7 +9,7 @@ from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.matching import FEW_FILES_MAX
 from garbagetruck.survey.rules.paths import list_folders
 
-ENDINGS = (b".m3u8", b".mpd", b".html", b".htm", b".gltf", b".dzi")
+ENDINGS = (b".m3u8", b".m3u", b".pls", b".xspf", b".smil", b".mpd", b".html", b".htm", b".xhtml", b".gltf", b".dzi")
 
 
 class Index(NamedTuple):

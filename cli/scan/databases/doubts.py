@@ -16,6 +16,8 @@ from garbagetruck.survey.suggestions.indexes import Indexes
 NEWER_FILES_MIN = 20
 NEWER_BY_S = 86_400
 """If so many unexplained files are this much newer than every named one, their rows may be in another database."""
+STUB_BYTES_MAX = 256
+"""An `index.html` of this size only keeps a web server from listing its folder."""
 EXAMPLES_MAX = 3
 VALUE_CHARACTERS_MAX = 100
 
@@ -39,6 +41,16 @@ def find_doubts(summary: Summary, unreadable: str) -> dict[Doubt, str]:
     return {doubt: text for doubt, text in found.items() if text}
 
 
+def describe_unseen_originals(summary: Summary, prefix: str) -> str:
+    """Return a warning if only a part was listed, because a thumbnail is recognized by its original."""
+    if not (prefix and summary.total.count(FileClass.UNEXPLAINED)):
+        return ""
+    return (
+        f"only {prefix!r} was listed; check that no unexplained file was made from a file in use outside it, as a"
+        " thumbnail is"
+    )
+
+
 def _describe_database_without_names(findings: Findings) -> str:
     look = findings.look
     naming = {column.database for column in look.columns}
@@ -55,8 +67,8 @@ def _describe_database_without_names(findings: Findings) -> str:
 def _describe_columns_without_files(findings: Findings) -> str:
     """Each column is checked separately, so that a large one cannot hide a small one whose values were misread."""
     problems = [
-        f"{column.label} has values that match no file ({names.missing:,} of {names.values:,}),"
-        f" such as {names.missing_samples[0][:VALUE_CHARACTERS_MAX]!r}"
+        f"{column.label} has values that match no file ({names.missing:,} of {names.values:,})"
+        + (f", such as {names.missing_samples[0][:VALUE_CHARACTERS_MAX]!r}" if names.missing_samples else "")
         for column, names in findings.look.columns.items()
         if names.missing > names.values * UNMATCHED_SHARE_MAX
     ]
@@ -122,8 +134,15 @@ def _describe_newer_files(findings: Findings) -> str:
 
 def _describe_unread_index(findings: Findings) -> str:
     """An index with a folder of its own has spared that. One that shares its folder may list any file there."""
-    files, classes = findings.look.files, findings.classes
-    indexes = Indexes(files, lambda file: classes[file] in _IN_USE, lambda file: classes[file] == FileClass.MENTIONED)
+    files = findings.look.files
+
+    def is_mentioned(file: int) -> bool:
+        return findings.classes[file] == FileClass.MENTIONED
+
+    def is_in_use(file: int) -> bool:
+        return findings.classes[file] in _IN_USE or (is_mentioned(file) and files.sizes[file] > STUB_BYTES_MAX)
+
+    indexes = Indexes(files, is_in_use, is_mentioned)
     for file in findings.list_files(FileClass.UNEXPLAINED):
         nearest = indexes.find(files.get_raw_path(file))
         index = nearest.file if nearest else indexes.find_at_top()

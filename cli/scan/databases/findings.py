@@ -5,7 +5,6 @@ Invariant: a file's class only ever moves towards the start of `FileClass`, wher
 
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
-from itertools import chain
 from typing import NamedTuple, Self
 
 from garbagetruck.cli.scan.inventory import parent_folders
@@ -41,6 +40,7 @@ class Source(NamedTuple):
 
 
 SERVER_FILE = Source("(a web server or a tool)")
+ABSENT_ORIGINAL = Source("(its absent original)")
 
 
 class Findings:
@@ -79,9 +79,11 @@ class Findings:
         if needed != self._needed:
             self._needed = needed
             derived = find_derived(self.look, needed=needed)
-            from_present = (file for file, original in enumerate(derived.originals) if original != NO_FILE)
-            for file in chain(from_present, derived.from_absent):
-                self.protect(file, FileClass.DERIVED)
+            for file, original in enumerate(derived.originals):
+                if original != NO_FILE:
+                    self.protect(file, FileClass.DERIVED)
+            for file in derived.from_absent:
+                self.protect(file, FileClass.MENTIONED, ABSENT_ORIGINAL)
 
     def list_needed_elsewhere(self) -> set[int]:
         """Return the files that a link, a list or the like needs."""

@@ -79,29 +79,65 @@ def test_thumbnail_stays_with_an_original_that_a_list_or_the_cluster_needs(site)
         ("photos/sunset.jpg", "photos/sunset.webp"),
         ("https://cdn.example/photos/Sun%20set.JPG?v=2", "photos/sun set.avif"),
         ('{"sizes": ["photos/dawn.jpg", "photos/sunset.jpg"]}', "photos/sunset.jpg.webp"),
-        ("originals/sunset.png", "photos/sunset-150x150.jpg"),
-        ("originals/sunset.png", "photos/thumb_sunset.jpg"),
-        ("originals/sunset.mov", "photos/sunset_watermarked.mp4"),
+        ("https://originals.example/sun+set.png", "photos/sun set-150x150.jpg"),
+        ("originals/sunset.3gp", "photos/thumb_sunset.jpg"),
     ],
 )
 @pytest.mark.parametrize("column", ["photos.key", "uploads.source"])
-def test_file_stays_if_its_original_is_named_but_not_in_the_scanned_part(site, column, value, made):
-    site.plant(*MANY, made, "originals/sunset.png", "originals/sunset.mov")
+def test_file_stays_if_its_original_is_named_but_absent(site, column, value, made):
+    site.plant(*MANY, made)
     insert("photos.key", *MANY)
     insert(column, value)
-    assert read_classes(site.scan(f"{IMPORTING} --prefix photos/").stdout)["derived"] == [made]
+    assert read_classes(site.scan(IMPORTING).stdout)["mentioned"] == [made]
     assert list_written() == ["photos/lost.jpg"]
 
 
-def test_absent_original_spares_no_second_upload_and_counts_for_nothing_in_a_log(site):
-    site.plant(*MANY, "photos/sunset_a8Hs7Kd.jpg", "photos/dawn-150x150.jpg")
-    insert("photos.key", *MANY, "photos/sunset.jpg")
-    insert("admin_log.object", "photos/dawn.jpg")
+@pytest.mark.parametrize(
+    ("column", "value", "garbage"),
+    [
+        ("photos.key", "photos/sunset.jpg", "photos/sunset_a8Hs7Kd.jpg"),
+        ("uploads.title", "sunset.png", "photos/sunset-1799999999-4711.png"),
+        ("menus.url", "/admin/photos.php", "photos/other.jpg"),
+        ("admin_log.object", "photos/sunset.jpg", "photos/sunset-150x150.jpg"),
+    ],
+)
+def test_absent_name_spares_no_upload_of_its_own_and_nothing_from_a_log(site, column, value, garbage):
+    site.plant(*MANY, garbage)
+    insert("photos.key", *MANY)
+    insert(column, value)
     site.scan(IMPORTING)
-    assert list_written() == ["photos/dawn-150x150.jpg", "photos/lost.jpg", "photos/sunset_a8Hs7Kd.jpg"]
+    assert list_written() == ["photos/lost.jpg", garbage]
 
 
-@pytest.mark.parametrize("index", ["master.m3u8", "photos/gallery.html"])
+def test_absent_names_do_not_show_that_rows_account_for_a_folder(site):
+    site.plant(*(f"avatars/{each}.jpg" for each in range(40)))
+    insert("posts.url", *(f"https://blog.example/archives/{each}.html" for each in range(25)))
+    assert find_doubts(site) == ["majority"]
+
+
+def test_part_of_a_place_is_unverified_because_originals_may_lie_outside(site):
+    site.plant("originals/zebra.jpg", "photos/zebra_200x200.jpg")
+    insert("posts.body", 'see <img src="/media/originals/zebra.jpg">')
+    assert find_doubts(site, "--prefix photos/") == ["unverified"]
+
+
+@pytest.mark.parametrize("secret", ["S3cr3t.Pass", "smtp://ann:S3cr3t@mail.example", "https://x/a.jpg?key=S3cr3t"])
+def test_value_that_is_no_file_name_is_not_shown(site, secret):
+    insert("photos.key", secret, secret)
+    result = site.scan(IMPORTING, Exit.PRECONDITION)
+    assert "unmatched" in json.loads(result.stdout)["doubts"]
+    assert "S3cr3t" not in result.output
+
+
+def test_page_that_the_web_server_serves_by_itself_is_unverified(site):
+    site.plant("photos/index.html")
+    site.scan(IMPORTING)
+    Path("garbage").unlink()
+    (site.root / "photos/index.html").write_text(f"<html>{'<img src=lost.jpg>' * 20}")
+    assert find_doubts(site) == ["unverified"]
+
+
+@pytest.mark.parametrize("index", ["master.m3u8", "photos/mix.m3u", "photos/gallery.html"])
 def test_page_that_may_list_an_unexplained_file_is_unverified(site, index):
     site.plant(*MANY, index)
     insert("photos.key", *MANY, index)

@@ -70,7 +70,9 @@ def scan_and_import(site, bucket, cleanup):
     assert read_classes(looked.stdout) == {"referenced": NAMED_KEYS, "unexplained": [LOST_KEY]}
     assert [each["prefix"] for each in json.loads(looked.stdout)["prefixes"]] == ["up/photos/"]
     assert f'place = "{bucket}/"' in Path("handlers.toml").read_text()
-    site.scan("--database sqlite:app.db --import-file garbage", store=f"--bucket {bucket}", cleanup=cleanup)
+    site.scan(
+        "--database sqlite:app.db --import-file garbage --allow unverified", store=f"--bucket {bucket}", cleanup=cleanup
+    )
     site.run("resource import garbage")
     site.cluster.advance("2d")
 
