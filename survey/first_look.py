@@ -38,7 +38,7 @@ class FirstLook:
     has_text: Mapping[str, bool]
     """For each database's title, whether it has any value at all."""
     absent: AbsentNames
-    """The names in all columns but those of logs for which the place has no file."""
+    """The names for which the place has no file: all in those columns, and the paths in others that are no logs."""
 
     def is_named(self, file: int) -> bool:
         return claims.is_naming(self.claims[file])
@@ -71,7 +71,8 @@ def take_first_look(files: Files, databases: Sequence[Database], progress: Progr
         mentions[file] = column
     with_text = {column.database for column, names in found.items() if names.values and not is_definitions(column)}
     has_text = {each.title: each.title in with_text for each in databases}
-    absent = AbsentNames(names.absent for column, names in found.items() if column in chosen or not is_log(column))
+    paths = (names.absent.of_paths for column, names in found.items() if column in chosen or not is_log(column))
+    absent = AbsentNames([*paths, *(names.absent.of_bare_names for names in chosen.values())])
     return FirstLook(files, chosen, highest, mentions, has_text, absent)
 
 

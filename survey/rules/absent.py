@@ -5,7 +5,7 @@ Such a file may lie outside the listed part, or exist only in other formats. Wha
 
 import re
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import chain
 
 from garbagetruck.survey.rules.index import Index
@@ -15,15 +15,23 @@ from garbagetruck.survey.rules.spelling import strip_punctuation
 _EXTENSION = re.compile(rb"\.[0-9]?[A-Za-z][A-Za-z0-9]{1,6}(?=[?#]|\Z)")
 
 
-def hash_stems(strings: Iterable[bytes]) -> Iterator[int]:
-    """Yield a hash of the base name, without its extension, of each string that has one."""
-    for string in strings:
-        if extension := _EXTENSION.search(string):
-            yield _hash(string[: extension.start()])
+class Stems:
+    """The hashes of the absent names of one column, without their folders and extensions."""
+
+    def __init__(self) -> None:
+        self.of_paths = array("q")
+        self.of_bare_names = array("q")
+        """Unless their column names files, these are rather the titles under which other files were uploaded."""
+
+    def add(self, strings: Iterable[bytes]) -> None:
+        for string in strings:
+            if extension := _EXTENSION.search(string):
+                hashes = self.of_paths if b"/" in string or b"\\" in string else self.of_bare_names
+                hashes.append(_hash(string[: extension.start()]))
 
 
 class AbsentNames:
-    """The results of `hash_stems` for some columns."""
+    """Some `Stems` of some columns."""
 
     def __init__(self, columns: Iterable[array[int]]) -> None:
         stems = array("q", chain.from_iterable(columns))

@@ -2,7 +2,6 @@
 
 import mimetypes
 import re
-from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -10,7 +9,7 @@ from itertools import chain, filterfalse, islice
 
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules import claims
-from garbagetruck.survey.rules.absent import hash_stems
+from garbagetruck.survey.rules.absent import Stems
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.exact import ExactPaths
 from garbagetruck.survey.rules.files import Files
@@ -45,8 +44,7 @@ class Names:
     """How many of them fit no file and no folder."""
     missing_samples: list[str] = field(default_factory=list)
     """Some of those that look like the names of files."""
-    absent: array[int] = field(default_factory=lambda: array("q"))
-    """What `hash_stems` makes of the strings that fit nothing."""
+    absent: Stems = field(default_factory=Stems)
     example: tuple[str, int] | None = None
     """A string that names a file, and that file."""
     crowds: set[Fit] = field(default_factory=set)
@@ -124,7 +122,7 @@ class _Collector:
         short = [each for each in strings if len(each) <= STRING_BYTES_MAX and each.count(b" ") <= SPACES_MAX]
         promising = self._matcher.select(short)
         fitting = {each for each in short if each in promising and self._match(names, each)}
-        names.absent.extend(hash_stems(filterfalse(fitting.__contains__, short)))
+        names.absent.add(filterfalse(fitting.__contains__, short))
         for value, its_strings in strings_in.items():
             count = rows.pop(value)
             for each in _list_wanted_files(value, its_strings, fitting):

@@ -96,7 +96,8 @@ def test_file_stays_if_its_original_is_named_but_absent(site, column, value, mad
     ("column", "value", "garbage"),
     [
         ("photos.key", "photos/sunset.jpg", "photos/sunset_a8Hs7Kd.jpg"),
-        ("uploads.title", "sunset.png", "photos/sunset-1799999999-4711.png"),
+        ("uploads.title", "sunset.pdf", "photos/sunset.png"),
+        ("uploads.source", "in/sunset.png", "photos/sunset-1799999999-4711.png"),
         ("menus.url", "/admin/photos.php", "photos/other.jpg"),
         ("admin_log.object", "photos/sunset.jpg", "photos/sunset-150x150.jpg"),
     ],
