@@ -76,7 +76,8 @@ class _Scan:
     def open_lists(self) -> None:
         """Open the files of references. A thing's age counts back from the oldest of them."""
         request = self._request
-        paths, columns = list(request.references), list(request.columns)
+        paths = list(request.references)
+        columns = list(request.columns)
         self._lists = list(inputs.open_references(paths, request.argv, request.format, columns, self._stack))
         for each in self._lists:
             if each.file and each.file.modified_s is not None:
@@ -104,7 +105,8 @@ class _Scan:
         self._write_import_file(comparison, doubts)
 
     def compare_with_databases(self, template: Template, pattern: Pattern) -> None:
-        invocation, request = self._invocation, self._request
+        invocation = self._invocation
+        request = self._request
         store = self._open_place()
         comparison = Comparison(store, template, pattern, Inventory(self._young_after_s))
         inventory = comparison.inventory

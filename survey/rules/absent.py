@@ -21,7 +21,7 @@ class Stems:
     def __init__(self) -> None:
         self.of_paths = array("q")
         self.of_bare_names = array("q")
-        """Unless their column names files, these are rather the titles under which other files were uploaded."""
+        """The names without a folder. Unless their column names files, they are usually the titles of uploads."""
 
     def add(self, strings: Iterable[bytes]) -> None:
         for string in strings:
@@ -31,7 +31,7 @@ class Stems:
 
 
 class AbsentNames:
-    """Some `Stems` of some columns."""
+    """The absent names of several columns, which can be looked up. It is built from the arrays of their `Stems`."""
 
     def __init__(self, columns: Iterable[array[int]]) -> None:
         stems = array("q", chain.from_iterable(columns))

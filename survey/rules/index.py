@@ -49,7 +49,11 @@ class Index:
 
     def find_one_each(self, keys: Iterable[bytes]) -> Iterator[int]:
         """Yield one file of each key, or `NONE`."""
-        latest, earlier, hashes, files, mask = self._latest, self._earlier, self._hashes, self._files, self._slot_mask
+        latest = self._latest
+        earlier = self._earlier
+        hashes = self._hashes
+        files = self._files
+        mask = self._slot_mask
         for hashed in map(hash, keys):
             entry = latest[hashed & mask]
             while entry != NONE and hashes[entry] != hashed:

@@ -92,7 +92,8 @@ class _Collector:
         if exact:
             names.values += len(exact)
             names.example = names.example or (self._files.get_path(exact[0]), exact[0])
-            claimed, own_claims = self._exact[column], self._exact_paths.own_claims
+            claimed = self._exact[column]
+            own_claims = self._exact_paths.own_claims
             for file in exact:
                 claimed[file] = own_claims[file]
         self._read_other_values(names, Counter(others))

@@ -90,7 +90,10 @@ def _strip_extension_of_id(name: bytes) -> bytes:
 
 
 def _may_be_id(word: bytes) -> bool:
-    """This accepts more than `shapes.is_id`, because a word that is wrongly taken for an id only spares a file."""
+    """Return True if a word may be an id.
+
+    This accepts more than `shapes.is_id`, because a word that is wrongly taken for an id only spares a file.
+    """
     is_long_token = len(strip_punctuation(word)) >= ID_BYTES_MIN and _TOKEN.fullmatch(word)
     return bool(is_long_token and _IS_RANDOM.search(word))
 

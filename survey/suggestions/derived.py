@@ -86,7 +86,8 @@ class Derived:
 
     def list_needed(self) -> Iterator[int]:
         """Yield the files that are likely derived from a file that is named, or mentioned by more than a log."""
-        states, originals = self.states, self.originals
+        states = self.states
+        originals = self.originals
         return (file for file, each in enumerate(self.is_likely) if each and states[originals[file]] < LOGGED)
 
 
@@ -129,7 +130,10 @@ def find_derived(look: FirstLook, logs: Container[Column] = (), needed: Containe
 
 
 def _is_made_from(absent: AbsentNames, path: bytes) -> bool:
-    """Nothing but its name is known of an absent file, so only a resemblance counts that other uploads do not have."""
+    """Return True if the path may be another format or size of an absent file.
+
+    Only the name of that file is known, so a resemblance that other uploads have by chance does not count.
+    """
     name_start = path.rfind(b"/") + 1
     for start, end in list_spans(path):
         key = path[start:end]
@@ -205,7 +209,8 @@ class _Finder:
         is_whole_name = key == its_name and has_extension(key)
         is_by_name = key in (its_name, strip_extension(its_name))
         is_unique = is_by_name and is_id(strip_extension(its_name))
-        ids, its_ids = list_ids_in(folder), list_ids_in(its_folder)
+        ids = list_ids_in(folder)
+        its_ids = list_ids_in(its_folder)
         if is_unique and ids and its_ids and ids != its_ids:
             return None  # each upload has a folder, in which the same hash stands for the same size
         is_folder_by_stem = suffix.startswith(b"/") and is_by_name and not (is_whole_name or is_unique)

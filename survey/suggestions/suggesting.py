@@ -88,7 +88,8 @@ class _Outlook:
         return standings
 
     def describe_query(self, query: CheckedQuery) -> Query:
-        files, originals = self.look.files, self.derived.originals
+        files = self.look.files
+        originals = self.derived.originals
         example = next(file for file in self.derived.list_needed() if query.matched[file])
         kept = (file for file, matched in enumerate(query.matched) if matched and not self.look.is_named(file))
         paths = files.get_path(example), files.get_path(originals[example])

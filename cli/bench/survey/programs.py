@@ -30,7 +30,8 @@ class Program:
 
     def check(self, output: str) -> None:
         """Raise `BenchError` unless this output has exactly the expected findings."""
-        found, expected = self.read(output), self.expected()
+        found = self.read(output)
+        expected = self.expected()
         if found != expected:
             raise BenchError(
                 f"{self.name} of {self.target} gave a wrong answer:"

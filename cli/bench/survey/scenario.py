@@ -64,7 +64,8 @@ class _Bench:
     def create_place(self, name: str, files: int) -> tuple[Program, Program]:
         """Create a folder and a database of this name. Return their survey and their scan."""
         self.run.print_progress(f"creating {files:,} files and their rows")
-        media, dsn = self.folder / name, self.server.make_dsn(name)
+        media = self.folder / name
+        dsn = self.server.make_dsn(name)
         uploads.create_files(media, files)
         uvloop.run(databases.create_uploads(self.server, name, files))
         return programs.survey(dsn, media, files), programs.scan(dsn, media, files)

@@ -38,7 +38,8 @@ class Timed:
 
 def time_program(name: str, command: Sequence[object], folder: Path, variables: Mapping[str, str]) -> Timed:
     """Run a command in a folder, with these further variables. Raise `BenchError` if it fails."""
-    report, output = folder / "stopwatch.txt", folder / "output.txt"
+    report = folder / "stopwatch.txt"
+    output = folder / "output.txt"
     inherited = {variable: value for variable, value in os.environ.items() if _is_inherited(variable)}
     with (
         output.open("wb") as sink,

@@ -133,7 +133,7 @@ def _describe_newer_files(findings: Findings) -> str:
 
 
 def _describe_unread_index(findings: Findings) -> str:
-    """An index with a folder of its own has spared that. One that shares its folder may list any file there."""
+    """Return a warning if a playlist or page in use lies beside or above an unexplained file, which it may list."""
     files = findings.look.files
 
     def is_mentioned(file: int) -> bool:

@@ -98,15 +98,18 @@ class DatabaseScan:
 
     def write_declaration(self, findings: Findings) -> None:
         """Write the file of --declare. Exit if there is nothing to declare, or if the file cannot be created."""
-        request, look = self._request, findings.look
+        request = self._request
+        look = findings.look
         file = request.declare
         if not look.columns:
             fail(f"{file} was not written, because no column names any file; check the warning", Exit.PRECONDITION)
         with show_count("working out suggestions"):
             suggestions = suggest(look, self._databases, findings.young_after_s, findings.list_needed_elsewhere())
-        place, endpoint_url = request.folder, ""
+        place = request.folder
+        endpoint_url = ""
         if isinstance(self._place, BucketPlace):
-            place, endpoint_url = self._place.url, self._place.lister.endpoint
+            place = self._place.url
+            endpoint_url = self._place.lister.endpoint
         text = render_handlers(look, self._databases, suggestions, place, endpoint_url, self._addresses)
         try:
             create_file(Path(file), text)

@@ -96,12 +96,15 @@ def _find_parameter(written: str) -> str | None:
 
 def _choose_tls_mode(parameters: Mapping[str, str], *, is_local: bool) -> str:
     mode = parameters.get("ssl-mode", "").upper().replace("-", "_")
-    has_authority, has_certificate = bool(parameters.get("ssl-ca")), bool(parameters.get("ssl-cert"))
+    has_authority = bool(parameters.get("ssl-ca"))
+    has_certificate = bool(parameters.get("ssl-cert"))
     if not (mode or has_authority or is_local):
         remedy = "append ssl-mode=VERIFY_IDENTITY&ssl-ca=FILE; to connect without TLS, append ssl-mode=DISABLED"
         raise _refuse("connects to another machine and has no ssl-mode", remedy)
+    if not mode and has_authority:
+        return "VERIFY_IDENTITY"
     if not mode:
-        return "VERIFY_IDENTITY" if has_authority else "REQUIRED" if has_certificate else "PREFERRED"
+        return "REQUIRED" if has_certificate else "PREFERRED"
     if mode not in TLS_MODES:
         raise _refuse("has an ssl-mode that is not known", f"write one of {', '.join(TLS_MODES)}")
     if mode == "VERIFY_CA" and not has_authority:

@@ -52,7 +52,8 @@ class TableReader:
             yield from self._read_ranges(self._table.key)
 
     def _read_ranges(self, key: Sequence[Field]) -> Iterator[Text]:
-        after, rows = "TRUE", ROWS_FIRST
+        after = "TRUE"
+        rows = ROWS_FIRST
         while True:
             bound = self._find_bound(after, rows)
             condition = f"{after} AND {_compare(key, bound, '<', '<=')}" if bound else after
@@ -67,7 +68,8 @@ class TableReader:
             if not bound:
                 return
             self.has_used_key = True
-            after, rows = _compare(key, bound, ">", ">"), fitting
+            after = _compare(key, bound, ">", ">")
+            rows = fitting
 
     def _complete(self, texts: Sequence[Text], condition: str) -> Iterator[Text]:
         """Yield the columns that the server has joined, and then the others."""
@@ -91,7 +93,8 @@ class TableReader:
             value = f"CONVERT({name} USING utf8mb4)"
             parts += [f"COUNT({name})", f"SUM(LENGTH({value}))", f"GROUP_CONCAT({value} SEPARATOR x'00')"]
         (row,) = self._connection.fetch(self._select(", ".join(parts), condition))
-        texts, size = [], int(row[0] or 0)
+        texts = []
+        size = int(row[0] or 0)
         for column, count, length, values in zip(self._text, row[1::3], row[2::3], row[3::3], strict=True):
             separators = max(int(count) - 1, 0)
             expected = int(length or 0) + separators

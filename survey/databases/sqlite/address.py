@@ -24,7 +24,8 @@ def find_file(dsn: str) -> Path:
     bare = name.lstrip("/")
     if bare in ("", ":memory:") or "\0" in name:
         raise SurveyError(Failure.SETTINGS, "the SQLite address names no file", "write sqlite:FILE")
-    relative, absolute = _make_absolute(bare), _make_absolute(f"/{bare}")
+    relative = _make_absolute(bare)
+    absolute = _make_absolute(f"/{bare}")
     if "=" in written and not (is_visible_file(relative) or is_visible_file(absolute)):  # it may have a password
         raise SurveyError(Failure.SETTINGS, "the SQLite address names no file that exists", "write only sqlite:FILE")
     slashes = len(name) - len(bare)

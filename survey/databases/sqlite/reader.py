@@ -59,7 +59,8 @@ class SqliteDatabase:
     def read(self, columns: Sequence[Column]) -> Iterator[Text]:
         in_tables = [each for each in columns if not is_definitions(each)]
         tables = [part for each in group_by_table(in_tables) for part in batched(each, COLUMNS_MAX, strict=False)]
-        done, position = 0, None
+        done = 0
+        position = None
         while done < len(tables):
             texts, done, position = self._run(partial(self._read_on, tables=tables, done=done, position=position))
             yield from texts

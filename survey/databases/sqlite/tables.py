@@ -41,7 +41,8 @@ def read_batch(connection: sqlite3.Connection, columns: Sequence[Column], positi
     (schema_version,) = connection.execute("PRAGMA schema_version").fetchone()
     after, restarts = (position.after, position.restarts) if position else ((), 0)
     if position and (table != position.table or (table.is_renumbered and schema_version != position.schema_version)):
-        after, restarts = (), restarts + 1
+        after = ()
+        restarts += 1
     if restarts > RESTARTS_MAX:
         problem = f"the schema of {columns[0].database} kept changing while {columns[0].table_label} was read"
         raise SurveyError(Failure.UNREACHABLE, problem, "try again when no migration and no VACUUM is running")

@@ -130,7 +130,8 @@ def _choose_access(path: Path, header: bytes) -> tuple[str, Path | None]:
     if not header.startswith(_MAGIC):
         problem = f"{path} is {'not an SQLite database, or it is encrypted' if header else 'empty'}"
         raise SurveyError(Failure.INVALID_ANSWER, problem, "name the application's database")
-    log, index = Path(f"{path}-wal"), Path(f"{path}-shm")
+    log = Path(f"{path}-wal")
+    index = Path(f"{path}-shm")
     if not path_exists(log):
         return ("immutable=1", log) if header[_READ_VERSION] == _WAL_MODE else ("readonly_shm=1", None)
     log.open("rb").close()  # SQLite's error would not say which file is forbidden
