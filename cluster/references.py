@@ -1,4 +1,4 @@
-"""`References`, the interface through which the API and the status learn of places, and ask their databases (I19).
+"""`References`, the interface through which the API and the status learn of places and their files (I19).
 
 `cleanup/references` implements it. Targets are spelled as the cluster stores them. Everything runs on the main loop.
 """
@@ -6,11 +6,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from garbagetruck.base.references import Excess, Holding, Outlook, PlaceFacts
+from garbagetruck.base.references import Holding, PlaceFacts
 
 
 class RowsUnavailable(Exception):
-    """This node cannot ask the database of a place. The message says why, and has no secret."""
+    """This node cannot read a place or its databases. The message says why, and has no secret."""
 
     def __init__(self, handler: str, message: str) -> None:
         super().__init__(message)
@@ -21,7 +21,7 @@ class References(Protocol):
     """The places that this node's configuration declares, and those that the cluster has recorded."""
 
     def list_places(self) -> Sequence[PlaceFacts]:
-        """Return every place. This performs no I/O, and is fast enough for every call if there is none."""
+        """Return every declaration. This performs no I/O, and is fast enough for every call if there is none."""
         ...
 
     def find_place_of(self, target: str) -> PlaceFacts | None:
@@ -33,19 +33,17 @@ class References(Protocol):
         ...
 
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:
-        """Return what holds each of the targets that are in a place. Raises `RowsUnavailable`."""
+        """Return what the last survey has found for each of the targets that are in a place. Raises `RowsUnavailable`.
+
+        This asks no database.
+        """
         ...
 
-    async def find_excess(self, handler: str, name: str) -> Excess | None:
-        """Return the dropped values of a declaration that wait for an approval. Raises `RowsUnavailable`."""
-        ...
+    async def find_naming_columns(self, targets: Sequence[str]) -> Mapping[str, str]:
+        """Return a column for each target in a place that a row names now. Raises `RowsUnavailable`.
 
-    async def look_ahead(self, handler: str, name: str, within_ms: int) -> Outlook:
-        """Return the files of a declaration whose undo windows end within this time. Raises `RowsUnavailable`."""
-        ...
-
-    async def approve(self, handler: str, name: str, token: str) -> int:
-        """Approve the values of one `Excess`, and return their number. Raises `RowsUnavailable`."""
+        This reads the declared columns whole, so it is only for erasures.
+        """
         ...
 
 
@@ -67,13 +65,6 @@ class NoReferences:
         del targets
         return {}
 
-    async def find_excess(self, handler: str, name: str) -> Excess | None:
-        raise RowsUnavailable(handler, f"this node lacks the references {name!r}")
-
-    async def look_ahead(self, handler: str, name: str, within_ms: int) -> Outlook:
-        del within_ms
-        raise RowsUnavailable(handler, f"this node lacks the references {name!r}")
-
-    async def approve(self, handler: str, name: str, token: str) -> int:
-        del token
-        raise RowsUnavailable(handler, f"this node lacks the references {name!r}")
+    async def find_naming_columns(self, targets: Sequence[str]) -> Mapping[str, str]:
+        del targets
+        return {}

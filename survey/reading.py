@@ -26,3 +26,8 @@ def read_all_text(databases: Sequence[Database], ignore: Sequence[str] = ()) -> 
             yield from by_title[title].read(list(columns))
     problem = "new tables or columns keep appearing while the database is read"
     raise SurveyError(Failure.REFUSED, problem, "try again when the migration has ended")
+
+
+def check_rights(database: Database, ignore: Sequence[str] = ()) -> None:
+    """Raise `SurveyError` unless every column may be read that `ignore` does not cover."""
+    next(database.read([each for each in database.list_columns() if not each.is_ignored(ignore)]), None)

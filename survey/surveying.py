@@ -29,6 +29,8 @@ class Declared:
     query: str = ""
     ignore: Sequence[str] = ()
     unnamed: Sequence[str] = ()
+    elsewhere: Sequence[str] = ()
+    """How the values begin that are expected to name no file here, such as that of a default image."""
 
     def keeps_evidence_of(self, earlier: Declared) -> bool:
         """Return False if a file may look dropped only because the declaration has changed."""
@@ -49,7 +51,7 @@ def take_survey(files: Files, database: Database, declared: Declared) -> Sightin
     if unknown := [each for each in declared.columns if each not in known]:
         problem = f"{database.title} has no column {unknown[0]} that can hold text"
         raise SurveyError(Failure.NOT_FOUND, problem, "correct `columns`; `garbagetruck scan` finds the right ones")
-    names = collect_names(files, database.read([known[each] for each in declared.columns]))
+    names = collect_names(files, database.read([known[each] for each in declared.columns]), declared.elsewhere)
     by_query = match_query(files, database.run_query(declared.query)) if declared.query else ()
     return Sighting(files, names, by_query)
 

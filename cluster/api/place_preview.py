@@ -1,23 +1,20 @@
-"""Tells `Preview` which files deleted rows will hand over. Such a file has no resource during its undo window (I19).
+"""Tells `Preview` which files of a place will go. Such a file has no resource during its undo window (I19).
 
 Invariant: a caller learns of a place only if it may scan the place, or may see all of the place's namespace.
 """
 
-import asyncio
-
 from garbagetruck.base.commands import argument_words, format_inline
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.references import Outlook, PlaceFacts
+from garbagetruck.base.references import PlaceFacts, Standing
 from garbagetruck.cluster.api import rows
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_pb2
 
 
 async def preview_places(call: Call, within_ms: int) -> list[cleanup_pb2.PlacePreview]:
     """Return the preview of each place whose files are cleaned in the call's namespace."""
-    places = [each for each in call.node.references.list_places() if _is_shown(call, each)]
-    return [await _preview_place(call, each, within_ms) for each in places]
+    places = {each.target: each for each in call.node.references.list_places() if _is_shown(call, each)}
+    return [_preview_place(each, call.node.machine.clock_ms + within_ms) for each in places.values()]
 
 
 def _is_shown(call: Call, place: PlaceFacts) -> bool:
@@ -28,30 +25,23 @@ def _is_shown(call: Call, place: PlaceFacts) -> bool:
     return place.namespace == call.namespace and (may_scan or grant.covers(call.namespace))
 
 
-async def _preview_place(call: Call, place: PlaceFacts, within_ms: int) -> cleanup_pb2.PlacePreview:
-    try:
-        async with asyncio.timeout(call.timeout_s * rows.TIMEOUT_SHARE):
-            outlook = await call.node.references.look_ahead(place.handler, place.name, within_ms)
-    except (RowsUnavailable, TimeoutError) as error:
-        problem = str(error) or "it has not answered in time"
-        description = f"the files of deleted rows are left out, because the database cannot be asked: {problem}"
+def _preview_place(place: PlaceFacts, until_ms: int) -> cleanup_pb2.PlacePreview:
+    summary = place.summary
+    if summary is None:
+        problem = place.problem or "no survey is complete yet"
+        description = f"its files are left out: {problem}"
         return cleanup_pb2.PlacePreview(place=place.location, description=description, problem=problem)
+    files = sum(count for at_ms, count in summary.going if at_ms <= until_ms)
+    excess = summary.add_up(Standing.EXCESS).files
+    description = f"{counted(files, 'file')} without rows will be handed over for cleanup in that time"
+    if excess:
+        approve = format_inline("handler", "approve", *argument_words(place.handler))
+        description += f"; {approve} would add {counted(excess, 'file')}"
+    examples = [*summary.examples.get(Standing.DUE, ()), *summary.examples.get(Standing.WAITING, ())][:files]
     return cleanup_pb2.PlacePreview(
         place=place.location,
-        description=_describe_outlook(place, outlook),
-        files=outlook.files,
-        awaiting_approval=outlook.awaiting_approval,
-        is_partial=outlook.is_partial,
-        examples=[place.location + each for each in outlook.paths],
+        description=description + rows.describe_wait(place),
+        files=files,
+        awaiting_approval=excess,
+        examples=[place.location + each for each in examples],
     )
-
-
-def _describe_outlook(place: PlaceFacts, outlook: Outlook) -> str:
-    at_least = "at least " if outlook.is_partial else ""
-    description = "no deleted row hands a file over for cleanup in that time"
-    if outlook.files or outlook.is_partial:
-        description = f"deleted rows hand over {at_least}{counted(outlook.files, 'file')} for cleanup in that time"
-    if outlook.awaiting_approval:
-        approve = format_inline("handler", "approve", *argument_words(place.handler))
-        description += f"; {approve} would add {at_least}{counted(outlook.awaiting_approval, 'file')}"
-    return description + rows.describe_wait_of_dropped(place)

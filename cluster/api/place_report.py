@@ -12,10 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from garbagetruck.base.commands import PROGRAM, argument_words, decode_words, encode_words, format_inline
-from garbagetruck.base.durations import format_remaining
-from garbagetruck.base.plurals import counted
 from garbagetruck.base.reasons import WarningDetail, WarningReason
-from garbagetruck.base.references import PlaceFacts
+from garbagetruck.base.references import PlaceFacts, Standing
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, RecordedPlace
@@ -166,10 +164,8 @@ class PlaceReport:
             message = cleanup_pb2.HandlerPlace(
                 name=place.name, location=place.location, target=place.target, blocked_because=blocking.get(key, "")
             )
-            if facts := on_leader.get(key):
-                message.entries = facts.entries
-                message.awaiting_approval = facts.excess_values
-                message.rebuilt_wait_ms = facts.rebuilt_wait_ms
+            if (facts := on_leader.get(key)) and facts.summary:
+                message.awaiting_approval = facts.summary.add_up(Standing.EXCESS).files
             if isinstance(place, RecordedPlace) and (removal := self._find_removal(place)):
                 message.removed = True
                 message.location = removal.location
@@ -270,22 +266,8 @@ class PlaceReport:
         advice = _advise("approve", place.handler)
         if place.problem:
             yield self._build_blocked_problem(self._leader_id, place)
-        elif place.handover_problem:
-            text = f"the files of deleted rows wait in {_name_place(place)}: {place.handover_problem}"
-            yield PlaceProblem(place=place, reason=WarningReason.PLACE_BLOCKED, text=text, node_id=self._leader_id)
-        if place.rebuilt_wait_ms:
-            text = (
-                f"nothing is deleted in {_name_place(place)} for another {format_remaining(place.rebuilt_wait_ms)},"
-                " because its tables were created again, or others were declared, and may lack rows; put any missing rows"
-                f" back before then; if none is missing, you can end the wait with {_quote(advice)}"
-            )
-            yield PlaceProblem(place=place, reason=WarningReason.TABLES_REBUILT, text=text, advice=advice)
-        if place.excess_values:
-            text = (
-                f"rows have dropped more values within a day than rows_max ({place.rows_max:,}) allows in"
-                f" {_name_place(place)}, so the files of {counted(place.excess_values, 'value')} are not deleted; if"
-                f" that was a mistake, put the rows back; otherwise run {_quote(advice)}"
-            )
+        if place.awaits_approval:
+            text = f"files wait for an approval in {_name_place(place)}; run {_quote(advice)}"
             yield PlaceProblem(place=place, reason=WarningReason.APPROVAL_NEEDED, text=text, advice=advice)
 
 

@@ -171,7 +171,7 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_u
     if columns:
         return f"a row refers to it in {columns}, so it stays for as long as a row does"
     if holding.undo_left_ms is not None:
-        return _describe_entry(subject, holding, undo_until_wall_ms) + describe_wait_of_dropped(subject.place)
+        return _describe_entry(subject, holding, undo_until_wall_ms) + describe_wait(subject.place)
     if holding.has_tombstone:
         return _describe_tombstone(subject, presence)
     return _describe_file_without_holder(subject, holding, presence)
@@ -222,16 +222,6 @@ def _describe_file_without_holder(subject: Subject, holding: Holding, presence: 
     return f"{rows}, so it stays"
 
 
-def describe_wait_of_dropped(place: PlaceFacts) -> str:
-    """Return a clause, with its semicolon, that says why the files of dropped rows wait in the place, or ""."""
-    why = place.handover_problem
-    return describe_wait(place) or (why and f"; but the files of deleted rows wait: {why}")
-
-
 def describe_wait(place: PlaceFacts) -> str:
     """Return a clause, with its semicolon, that says why this node would clean nothing in the place, or ""."""
-    why = place.problem
-    if place.rebuilt_wait_ms and not why:
-        left = format_remaining(place.rebuilt_wait_ms)
-        why = f"its tables were created again, or others were declared, so it waits for {left} more"
-    return f"; but nothing in {place.location} is cleaned for now: {why}" if why else ""
+    return place.problem and f"; but nothing in {place.location} is cleaned for now: {place.problem}"

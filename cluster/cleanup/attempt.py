@@ -39,7 +39,7 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
-from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling, mark_as_touched
+from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
     HandlerFaultError,
@@ -77,8 +77,8 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
+from garbagetruck.cluster.handlers.references import PlaceCall
 from garbagetruck.cluster.handlers.row_batches import RowBatchCall, Tally
-from garbagetruck.cluster.handlers.sparing import SparingCall
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, Locked, TimedWait, Witness
 from garbagetruck.cluster.machine.cleaning import GONE_OUTCOMES
 from garbagetruck.cluster.machine.records import (
@@ -208,8 +208,8 @@ class Attempt:
         self._claimed_ns = 0
         self._may_delete = False
         """True while the handler may delete: from the start of `clean` until it returns, times out or is cancelled."""
-        self._has_changed_rows = False
-        """True if the decision about the rows that refer to the target has changed their database, or may have."""
+        self._sighted: tuple[int, int] | None = None
+        self._needs_undo = False
         self._report: ReportCleanup | None = None
 
     def is_handler_unchanged(self) -> bool:
@@ -255,6 +255,7 @@ class Attempt:
             case None if isinstance(found, Observation) and _is_valid_identity(found.identity):
                 self._is_cached = found.is_cached
                 self._is_fenced = found.is_fenced
+                self._sighted = found.sighted
                 if found.size_bytes is not None:
                     self._size_bytes = valid_size_or_none(found.size_bytes)
                 self._choose_claim_skip_or_postpone(found.identity)
@@ -427,14 +428,14 @@ class Attempt:
         return self._claim
 
     def describe_for_gate(self) -> Claimed | None:
-        """Return what the gate must know to ask for rows that hold the target. None if `clean` will not be called."""
+        """Return what the gate must know of the target. None if `clean` will not be called."""
         if not isinstance(self._observation, str):
             return None
-        return Claimed(self._resource, self._observation, self._registered.may_keep(self.parameters) is not False)
+        return Claimed(self._resource, self._observation, self._sighted)
 
     def handle_ruling(self, ruling: Ruling) -> bool:
         """Return True if the gate lets the cleanup run. Otherwise set `self.operation` to a report that says why."""
-        self._has_changed_rows = ruling.has_changed_rows
+        self._needs_undo = ruling.needs_undo
         if ruling.course is not Course.CLEAN:
             self._log_and_store_report(ruling.to_report(self._resource, self._granted_claim.token))
         return ruling.course is Course.CLEAN
@@ -482,7 +483,7 @@ class Attempt:
         if self._tally is not None:
             make_call = partial(RowBatchCall, tally=self._tally)
         elif count_removable and (removable := count_removable(spec.target.rpartition("/")[0])) is not None:
-            make_call = partial(SparingCall, folders_removable=removable)
+            make_call = partial(PlaceCall, folders_removable=removable, needs_undo=self._needs_undo)
         return make_call(
             cluster_id=cluster_id,
             namespace=resource.namespace,
@@ -498,7 +499,7 @@ class Attempt:
             still_leading=self._may_still_delete,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
-            erase=resource.grace_ended or resource.erasure_id > 0,
+            erase=(resource.grace_ended and not self._needs_undo) or resource.erasure_id > 0,
             within_kept=within_kept,
             founded_ms=founded_ms,
             is_final=resource.erasure_id > 0,
@@ -565,8 +566,6 @@ class Attempt:
 
         The report is not stored if the leadership has ended.
         """
-        if self._has_changed_rows:
-            report = mark_as_touched(report)
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
                 outcome = self._resource.next_outcome_if_gone(self._observation)

@@ -26,7 +26,7 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, takewhile
@@ -42,9 +42,9 @@ from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler_list import HandlerList
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
-from garbagetruck.cluster.cleanup.pipeline import Pipeline, SlotLoans
+from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.references.gate import Gate
-from garbagetruck.cluster.cleanup.references.watch import Watches
+from garbagetruck.cluster.cleanup.references.service import NodeReferences
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Rounds, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
@@ -103,8 +103,6 @@ class _Started(NamedTuple):
     handler: str
     release: Callable[[], None]
     at_ns: int
-    lent_ns: int | None = None
-    """When the attempt gave up its slot, or None while it has one."""
 
 
 class CleanupExecutor:
@@ -115,7 +113,7 @@ class CleanupExecutor:
 
     `node_id` identifies the executor in claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because
     a claim also expires while the host sleeps. `on_fatal` stops the node after a bug in the executor; it may be called
-    more than once. Without `watches`, the executor knows no place whose files are held by rows.
+    more than once. Without `references`, the executor knows no place whose files are held by rows.
     """
 
     def __init__(
@@ -129,9 +127,9 @@ class CleanupExecutor:
         random: random.Random,
         on_fatal: Callable[[BaseException], None],
         meter: CleanupMeter | None = None,
-        watches: Watches | None = None,
+        references: NodeReferences | None = None,
     ) -> None:
-        self._watches = watches
+        self._references = references
         self._ledger = ledger
         self._registry = registry
         self._settings = settings
@@ -205,13 +203,12 @@ class CleanupExecutor:
             watch=self._watch,
             monotonic_ns=self._monotonic_ns,
         )
-        if self._watches is not None:
+        if self._references is not None:
             leadership.gate = Gate(
-                self._watches,
+                self._references,
                 ledger=self._ledger,
                 busy=self._busy,
                 on_end=partial(self._free_resource, leadership),
-                wake=self._wake_dispatch_loop,
                 spawn=partial(self._spawn_task, leadership.groups),
                 monotonic_ns=self._monotonic_ns,
             )
@@ -221,7 +218,6 @@ class CleanupExecutor:
             spawn=partial(self._spawn_task, leadership.groups),
             on_end=partial(self._on_attempt_ended, leadership),
             gate=leadership.gate,
-            loans=SlotLoans(self._lend_slots_if_quick, self._lend_slots, self._take_back_slots),
         )
         self._watch.reset_counts()
         _ = self._spawn_task(leadership.loops, self._run_dispatch_loop(leadership))
@@ -394,7 +390,7 @@ class CleanupExecutor:
         # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
         # New attempts therefore start together in one group, instead of staying scattered over small groups.
         delays_s = {
-            each: self._seconds_until_round(leadership, each, waiting[each])
+            each: self._seconds_until_round(each, waiting[each])
             for each in self._registry.names
             if each in waiting and self._has_slot_and_may_start(each)
         }
@@ -408,18 +404,17 @@ class CleanupExecutor:
             if not self._has_slot_and_may_start(handler):
                 self._rounds.record_work_left(handler)
 
-    def _seconds_until_round(self, leadership: _Leadership, handler: str, due: int) -> float:
+    def _seconds_until_round(self, handler: str, due: int) -> float:
         """Return the time until the handler's next round. It is 0 if one of its `due` cleanups must not wait.
 
-        A caller waits for a cleanup that it has ordered. One that the gate has cleared has already waited for a round.
+        A caller waits for a cleanup that it has ordered.
         """
         delay_s = self._rounds.seconds_until_next(handler, due)
         if not delay_s:
             return 0.0
-        gate = leadership.gate
         for resource in chain.from_iterable(self._ledger.waiting(handler).values()):  # fewer than `ROUND_CLEANUPS`
             is_ordered = resource.grace_ended or resource.erasure_id
-            if resource.key not in self._busy and (is_ordered or (gate is not None and gate.has_cleared(resource))):
+            if resource.key not in self._busy and is_ordered:
                 return 0.0
         return delay_s
 
@@ -528,51 +523,18 @@ class CleanupExecutor:
     # -- ends -------------------------------------------------------------------------------------------------
 
     def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
-        key, handler, release, started_ns, lent_ns = self._started.pop(attempt)
-        if lent_ns is None:
-            release()
-            self._turns.record_end(handler, key[0])
-            self._adjust_running_count(handler, -1)
-            if (pace := self._paces.get(handler)) and then is Next.CLEANED:
-                now_ns = self._monotonic_ns()
-                pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
-            elif pace:
-                pace.record_failure()
+        key, handler, release, started_ns = self._started.pop(attempt)
+        release()
+        self._turns.record_end(handler, key[0])
+        self._adjust_running_count(handler, -1)
+        if (pace := self._paces.get(handler)) and then is Next.CLEANED:
+            now_ns = self._monotonic_ns()
+            pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
+        elif pace:
+            pace.record_failure()
         for each in attempt.list_handlers_left(then):
             self._rounds.record_work_left(each)
         self._free_resource(leadership, key, then)
-
-    def _lend_slots_if_quick(self, group: Sequence[Attempt]) -> None:
-        """Let a handler that has earned extra attempts prepare its next group while the gate decides about this one."""
-        handler = self._started[group[0]].handler
-        group_max = self._settings.file_attempts_max
-        pace = self._paces.get(handler)
-        is_quick = pace is not None and pace.extra_attempts_allowed(group_max, self._monotonic_ns() / NS_PER_S) > 0
-        if is_quick and self._running[handler] <= group_max:
-            self._lend_slots(group)
-
-    def _lend_slots(self, group: Sequence[Attempt]) -> None:
-        """Let other cleanups have the slots of these attempts. An attempt that a worker runs keeps that worker."""
-        for attempt in group:
-            started = self._started[attempt]
-            registered = self._registry.find(started.handler)
-            if started.lent_ns is None and registered and not isinstance(registered.handler, WorkerHandler):
-                self._started[attempt] = started._replace(lent_ns=self._monotonic_ns())
-                started.release()
-                self._turns.record_end(started.handler, started.key[0])
-                self._adjust_running_count(started.handler, -1)
-        self._wake_dispatch_loop()
-
-    def _take_back_slots(self, group: Sequence[Attempt]) -> None:
-        """Count these attempts as running again. The time in between says nothing about their handler's speed."""
-        for attempt in group:
-            started = self._started[attempt]
-            if started.lent_ns is not None:
-                at_ns = started.at_ns + self._monotonic_ns() - started.lent_ns
-                self._started[attempt] = started._replace(at_ns=at_ns, lent_ns=None)
-                self._slots.take_again(started.handler)
-                self._turns.record_start(started.handler, started.key[0])
-                self._adjust_running_count(started.handler, 1)
 
     def _free_resource(self, leadership: _Leadership, key: ResourceKey, then: Next) -> None:
         """Allow new attempts for a resource, at once or after a delay."""

@@ -22,13 +22,18 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
     DiscardAbsent,
+    EndPostponement,
     KeepCleanup,
     NoteAbsentHost,
-    NoteTables,
+    NoteReturn,
+    NoteRival,
+    NoteSurvey,
     OpenBreaker,
     OrphanDropped,
     PostponeCleanup,
     ReportCleanup,
+    SetSurveyKey,
+    WithdrawOrphan,
 )
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 
@@ -40,7 +45,12 @@ CleanupOperation = (
     | OpenBreaker
     | NoteAbsentHost
     | DiscardAbsent
-    | NoteTables
+    | SetSurveyKey
+    | NoteSurvey
+    | NoteRival
+    | WithdrawOrphan
+    | EndPostponement
+    | NoteReturn
     | OrphanDropped
 )
 

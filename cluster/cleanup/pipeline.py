@@ -14,8 +14,8 @@ Invariants:
 - Leadership and the deadline are checked before the handler starts, and before each deletion
   (`CleanupCall.may_proceed`). A report deletes nothing, so a leader that briefly cannot confirm its leadership still
   proposes it.
-- A cleanup in or around a place whose files are held by rows has a further step between its claim and its deletion, in
-  which the gate decides (I19).
+- A cleanup in or around a place whose files are held by rows needs the gate's ruling between its claim and its deletion
+  (I19).
 
 This module does not deal with interpreting results (`attempt.py`), or with choosing which attempts run and how many
 (`executor.py`).
@@ -24,30 +24,20 @@ This module does not deal with interpreting results (`attempt.py`), or with choo
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import cache, partial
-from typing import NamedTuple
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.ledger import ProposalError
-from garbagetruck.cluster.cleanup.references.gate import Gate, LaneKey
-from garbagetruck.cluster.cleanup.references.rulings import Claimed
+from garbagetruck.cluster.cleanup.references.gate import Gate
 from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.groups import OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 Group = list[Attempt]
 Step = Callable[[Group], Coroutine[None, None, None]]
-
-
-class SlotLoans(NamedTuple):
-    """How attempts that wait for the gate's decision let other cleanups use their slots. Each call is idempotent."""
-
-    lend_if_quick: Callable[[Group], None]
-    lend: Callable[[Group], None]
-    take_back: Callable[[Group], None]
 
 
 class Pipeline:
@@ -65,10 +55,8 @@ class Pipeline:
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
         on_end: Callable[[Attempt, Next], None],
         gate: Gate | None,
-        loans: SlotLoans,
     ) -> None:
         self._gate = gate
-        self._loans = loans
         self._context = context
         self._random = random
         self._spawn = spawn
@@ -133,42 +121,16 @@ class Pipeline:
             else:
                 self._end_attempt(attempt, then)
         if self._gate is not None and self._gate.has_places():
-            claimed = self._send_to_gate(self._gate, claimed, until_ns)
+            claimed = [each for each in claimed if self._passes(self._gate, each)]
         await self._clean(claimed, until_ns)
 
-    def _send_to_gate(self, gate: Gate, group: Group, until_ns: int) -> Group:
-        """Move the attempts in or around a place on to the gate's decision, and return the others."""
-        others: Group = []
-        lanes: dict[LaneKey, dict[Attempt, Claimed]] = {}
-        for attempt in group:
-            claimed = attempt.describe_for_gate()
-            if claimed is not None and (lane := gate.find_lane(claimed.resource)):
-                lanes.setdefault(lane, {})[attempt] = claimed
-            else:
-                others.append(attempt)
-        for lane, described in lanes.items():
-            step = partial(self._decide, gate, lane, described, until_ns)
-            for attempt in described:
-                self._enqueue_for_step(attempt, step)
-        return others
-
-    async def _decide(
-        self, gate: Gate, lane: LaneKey, described: Mapping[Attempt, Claimed], until_ns: int, group: Group
-    ) -> None:
-        """Let the gate decide whether rows hold the claimed targets, and clean those that it lets pass."""
-        self._loans.lend_if_quick(group)
-        claimed = [described[each] for each in group]
-        remaining_s = partial(self._remaining_s, until_ns)
-        rulings = await gate.decide(lane, claimed, remaining_s, on_slow=partial(self._loans.lend, group))
-        passed: Group = []
-        for attempt, ruling in zip(group, rulings, strict=True):
-            if attempt.handle_ruling(ruling):
-                passed.append(attempt)
-            else:
-                self._loans.lend([attempt])  # for good, so that its end does not count against its handler's pace
-                self._enqueue_for_step(attempt, self._report)
-        self._loans.take_back(passed)
-        await self._clean(passed, until_ns)
+    def _passes(self, gate: Gate, attempt: Attempt) -> bool:
+        """Return True if the gate lets the attempt clean. Otherwise move the attempt on to reporting."""
+        claimed = attempt.describe_for_gate()
+        if claimed is None or attempt.handle_ruling(gate.decide(claimed)):
+            return True
+        self._enqueue_for_step(attempt, self._report)
+        return False
 
     async def _clean(self, group: Group, until_ns: int) -> None:
         """Let the handler clean each claimed target before `until_ns`, and move the attempts on to reporting."""

@@ -149,11 +149,6 @@ class Slots:
             return False
         return True
 
-    def take_again(self, handler: str) -> None:
-        """Reserve capacity for a running attempt that had given it up. Without a free slot, it is an extra attempt."""
-        if not self.take(handler):
-            self._extra[handler] += 1
-
     def release(self, handler: str) -> None:
         """Release the capacity for one attempt that `take` reserved for the handler."""
         if self._extra[handler]:

@@ -64,10 +64,12 @@ class Observation(msgspec.Struct, frozen=True):
     """True if a late deletion can never remove a newer target this time, whatever `Handler.fences` says (I5)."""
     row_batches_max: tuple[int, ...] = ()
     """The most row batches of each batched step, in step order. Empty if the cleanup has no such step."""
+    sighted: tuple[int, int] | None = None
+    """The size and the version that a survey's listing gives this file or object (I19). None for anything else."""
 
     def to_text(self) -> str:
         """Return the observation as a result of `Handler.observe`. `observe_one` converts that back."""
-        if self.is_cached or self.is_fenced or self.row_batches_max:
+        if self.is_cached or self.is_fenced or self.row_batches_max or self.sighted:
             return _ObservationAsText(self)
         return self.identity if self.size_bytes is None else SizedIdentity(self.identity, self.size_bytes)
 

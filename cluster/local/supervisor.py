@@ -163,7 +163,7 @@ def _require_valid_places(node: LocalNode) -> None:
     """Raise `UpError` if a place whose files rows hold is declared wrongly. A node would start, and clean nothing."""
     with contextlib.suppress(SettingsError):  # the nodes report that
         settings = load_settings(node.config, build_node_environment(os.environ)).settings
-        if problems := check_places(settings.handlers, look=False):
+        if problems := check_places(settings.handlers):
             raise UpError("\n".join(map(str, problems)))
 
 

@@ -27,11 +27,15 @@ from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.backup.storage_setup import format_storage_location
-from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, build_node_registry, collect_disk_usage
+from garbagetruck.cluster.cleanup.adapters import (
+    PROPOSAL_TIMEOUT_S,
+    NodeLedger,
+    RegistryResolver,
+    build_node_registry,
+    collect_disk_usage,
+)
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.references.places import Places
 from garbagetruck.cluster.cleanup.references.service import NodeReferences
-from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.cleanup.root_watch import RootWatch
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
@@ -248,16 +252,6 @@ class NodeParts:
         self._build_cleanup_components(settings, identity, core, world, tuning)
         self._build_peer_components(settings, identity, core, world)
         self._build_gateway(identity, core)
-        self.references = NodeReferences(
-            self._place_watches,
-            registry=world.handlers,
-            machine=core.machine,
-            ledger=self.ledger,
-            gateway=self.gateway,
-            leads=lambda: core.leadership.leading,
-            has_caught_up=lambda: core.enrolment.registered,
-            run_blocking=world.threads.run_blocking,
-        )
         self.memory = MemoryAlarm(
             world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory_alarm
         )
@@ -363,7 +357,16 @@ class NodeParts:
             proved_within_ms=settings.raft.election_timeout_ms_max,
             held=lambda: core.digests.holds_cleanups or (self.storage is not None and self.storage.holds_cleanups),
         )
-        self._place_watches = Watches(Places(world.handlers, core.machine), self.ledger, world.handlers)
+        self.references = NodeReferences(
+            registry=world.handlers,
+            machine=core.machine,
+            ledger=self.ledger,
+            submit=lambda operation: self.gateway.submit((operation,), timeout_s=PROPOSAL_TIMEOUT_S),
+            leads=lambda: core.leadership.leading,
+            has_caught_up=lambda: core.enrolment.registered,
+            run_blocking=world.threads.run_blocking,
+            boottime_ns=world.clocks.boottime_ns,
+        )
         self.executor = CleanupExecutor(
             node_id=identity.node_id,
             ledger=self.ledger,
@@ -380,7 +383,7 @@ class NodeParts:
             random=world.random,
             on_fatal=world.on_fatal,
             meter=core.metrics.cleanups,
-            watches=self._place_watches,
+            references=self.references,
         )
         self.root_watch = RootWatch(
             cluster_id=identity.cluster_id,

@@ -104,7 +104,7 @@ def check_configuration(
             warn=warn_of_fault,
             note=lambda note: warn(f"Note: {note}"),
         ),
-        *map(to_config_problem, check_places(settings.handlers, look=True)),
+        *map(to_config_problem, check_places(settings.handlers)),
     ]
 
 
@@ -118,7 +118,7 @@ def find_startup_problems(path: Path, environ: Mapping[str, str]) -> list[str]:
         open_storage(settings.storage, settings.cluster.id, Executor(), who="check")
     except (SettingsError, StorageNotInstalled) as error:
         return str(error).splitlines()
-    return [*map(str, (*_check_files(settings), *check_handlers(settings.handlers, look=False)))]
+    return [*map(str, (*_check_files(settings), *check_handlers(settings.handlers)))]
 
 
 def _check_files(settings: NodeSettings) -> Iterator[Problem]:

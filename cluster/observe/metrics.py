@@ -293,8 +293,7 @@ def _collect_place_metrics(status: NodeStatus) -> Iterable[Metric]:
     on_leader = status.places if status.role is NodeRole.LEADER else ()
     for name, field, documentation in (
         ("blocked", "is_blocked", "whether cleanups wait there for a reason that `status` gives"),
-        ("entries", "entries", "entries of dropped values that have not become orphans yet"),
-        ("values_awaiting_approval", "excess_values", "dropped values that are beyond `rows_max`"),
+        ("awaits_approval", "awaits_approval", "whether files there wait for `handler approve`"),
     ):
         gauge = GaugeMetricFamily(
             f"garbagetruck_place_{name}", f"On the leader, by handler and place: {documentation}.", labels=labels

@@ -28,6 +28,12 @@ class Database(Protocol):
     def catch_up(self) -> None:
         """If this is a replica, wait until it has replayed what was committed before this call."""
 
+    def identify(self) -> str:
+        """Return a text that changes if this becomes another database, or is recovered to an earlier point."""
+
+    def read_dropped_values(self, name: str) -> list[bytes] | None:
+        """Return what the triggers of version 0.8 have noted for a declaration. Return None if it has no triggers."""
+
     def list_columns(self) -> list[Column]:
         """Return every column that can hold text, in every table and schema, also those that the role may not read.
 

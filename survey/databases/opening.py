@@ -2,16 +2,17 @@
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
 lazy from garbagetruck.survey.databases.mysql.reader import open_mysql
 lazy from garbagetruck.survey.databases.postgres import open_postgres
-lazy from garbagetruck.survey.databases.sqlite.address import is_visible_file, spell_address
+lazy from garbagetruck.survey.databases.sqlite.address import find_file, is_visible_file, spell_address
 lazy from garbagetruck.survey.databases.sqlite.reader import open_sqlite
 
+_SQLITE_ENDINGS = ("", "-wal", "-shm", "-journal")
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?:(.*)", re.DOTALL)
 """SQLAlchemy names its driver after a plus sign, which means nothing here."""
 _PLAIN_PATH = re.compile(r"[\w./~-]*[./][\w./~-]+")
@@ -35,6 +36,13 @@ def open_database(dsn: str) -> Database:
             return open_sqlite(f"{scheme}:{rest}")
         case _:
             raise _explain_unknown_address(dsn)
+
+
+def list_own_files(databases: Iterable[Database]) -> Iterator[str]:
+    """Yield the real paths of the files in which SQLite keeps these databases."""
+    for each in databases:
+        if each.kind == "sqlite":
+            yield from (os.path.realpath(find_file(each.title)) + ending for ending in _SQLITE_ENDINGS)
 
 
 @contextmanager

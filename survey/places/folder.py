@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from garbagetruck.base.mounts import read_mounts
 from garbagetruck.survey.errors import Failure, SurveyError
-from garbagetruck.survey.places.interface import RESERVED_PREFIX, Skipped
+from garbagetruck.survey.places.interface import MARK, RESERVED_PREFIX, Skipped
 from garbagetruck.survey.rules.files import File
 lazy from garbagetruck.survey.places.links import LinkTracer, describe_unreadable
 
@@ -49,6 +49,8 @@ class FolderPlace:
         self.skipped: list[Skipped] = []
         self.unreadable = ""
         """Describes the first path that may hide a link from `list_linked`."""
+        self.marked: list[str] = []
+        """The folders below the place in which the latest listing has seen a `MARK`."""
         self._links: list[str] = []
         self._closed = ""
         self._put_off: list[_Folder] = []
@@ -57,6 +59,7 @@ class FolderPlace:
 
     def list_files(self) -> Iterator[File]:
         self.skipped = []
+        self.marked = []
         self._links = []
         self._closed = ""
         for found in self.walk():
@@ -127,6 +130,7 @@ class FolderPlace:
             for entry in entries:
                 name = entry.name
                 if name.startswith(RESERVED_PREFIX):
+                    self.marked += [start] if start and name == MARK else []
                     continue
                 path = start + name
                 try:
@@ -165,6 +169,11 @@ class FolderPlace:
         if error and is_fault(error):
             problem = f"cannot read {path!r} in {self.real}: {error.strerror}"
             raise SurveyError(Failure.UNREACHABLE, problem, _CHECK_THE_DISK) from error
+
+
+def describe_file(path: str, status: os.stat_result) -> File:
+    """Return a file with the size and the version that a listing gives it."""
+    return File(path, status.st_size, status.st_mtime, max(status.st_mtime, status.st_ctime), hash(status.st_mtime_ns))
 
 
 def is_fault(error: OSError) -> bool:

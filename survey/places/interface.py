@@ -7,6 +7,9 @@ from garbagetruck.survey.rules.files import File
 
 RESERVED_PREFIX = ".garbagetruck-"
 """The prefix of the names of GarbageTruck's own files, such as locks and the trash."""
+MARK = f"{RESERVED_PREFIX}owner"
+RECORD = f"{RESERVED_PREFIX}survey"
+"""The names of the two files that a cluster keeps at the top of a place."""
 
 
 class Skipped(NamedTuple):
@@ -32,6 +35,46 @@ class Place(Protocol):
 
         A folder's path stands for all that lies below it, and "" for the whole place.
         """
+
+
+class Copy(NamedTuple):
+    """A deleted file that its store can bring back."""
+
+    file: File
+    """With the size and the version that a listing gave it before."""
+    handle: str
+    """What the store's handler needs to find this copy."""
+
+
+class PlaceStore(Place, Protocol):
+    """A declared place, as its handler reaches it. All methods block, and raise `SurveyError`."""
+
+    folder: str
+    """The real path of a local folder. It is empty for a bucket."""
+
+    def find_undo_problem(self) -> str:
+        """Return why a deletion here could not be undone, with the remedy. Return "" if it could."""
+
+    def list_copies(self) -> Iterator[Copy]:
+        """Yield the copies in the trash, behind delete markers or in soft delete. Of one path, the newest is first."""
+
+    def read_marks(self) -> dict[str, bytes]:
+        """Return the content of each `MARK`, by its folder, which is "" for the place itself.
+
+        Those are the place's own, those above it that may be read, and those that the latest listing has passed.
+        """
+
+    def write_mark(self, mark: bytes) -> None: ...
+
+    def delete_mark(self, folder: str) -> None:
+        """Delete a mark that `read_marks` has returned."""
+
+    def read_record(self) -> bytes | None: ...
+
+    def write_record(self, record: bytes) -> None:
+        """Replace the `RECORD` whole and durably, and leave no old version of it."""
+
+    def close(self) -> None: ...
 
 
 def is_internal_file(name: str) -> bool:

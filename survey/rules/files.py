@@ -33,6 +33,9 @@ class Files:
         self.modified_s = array("d")
         self.changed_s = array("d")
         self._versions = array("q")
+        self.extend(files)
+
+    def extend(self, files: Iterable[File]) -> None:
         for some in batched(files, BATCH_FILES):
             paths = [each.path.encode("utf-8", "surrogateescape") for each in some]
             self._starts.extend(accumulate([len(each) + 1 for each in paths], initial=self._starts.pop()))

@@ -53,9 +53,12 @@ class Names:
     """The folded paths of the folders that values name."""
 
 
-def collect_names(files: Files, texts: Iterable[Text]) -> dict[Column, Names]:
-    """Match every value with the files, and return what each column that has a value claims."""
-    collector = _Collector(files)
+def collect_names(files: Files, texts: Iterable[Text], elsewhere: Iterable[str] = ()) -> dict[Column, Names]:
+    """Match every value with the files, and return what each column that has a value claims.
+
+    A value that begins with an entry of `elsewhere` does not count as missing.
+    """
+    collector = _Collector(files, tuple(each.encode() for each in elsewhere))
     for column, values in texts:
         collector.read(column, values)
     return collector.finish()
@@ -77,8 +80,9 @@ def _take_highest(file_count: int, claims_of_columns: Iterable[bytearray]) -> by
 
 
 class _Collector:
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, elsewhere: tuple[bytes, ...]) -> None:
         self._files = files
+        self._elsewhere = elsewhere
         self._exact_paths = ExactPaths(files)
         self._matcher = Matcher(files)
         self._claiming: set[Column] = set()
@@ -128,7 +132,7 @@ class _Collector:
             count = rows.pop(value)
             for each in _list_wanted_files(value, its_strings, fitting):
                 rows[each] += count
-        missing = [each for each in rows if each not in fitting]
+        missing = [each for each in rows if each not in fitting and not each.startswith(self._elsewhere)]
         names.values += rows.total()
         names.missing += sum(map(rows.__getitem__, missing))
         texts = (each.decode(errors="surrogateescape") for each in missing[:SAMPLES_TRIED_MAX])

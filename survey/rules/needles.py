@@ -46,7 +46,7 @@ class Needles:
             return _list_for_named_file(path, name, evidence)
         stem = strip_extension(name)
         parts = [_strip_extension_of_id(name)]  # whatever has the path has the base name, too
-        parts += [each for each in _list_ids(path) if each != stem and not self._is_owners(each)]
+        parts += [each for each in list_ids(path) if each != stem and not self._is_owners(each)]
         return {spelling for part in parts for spelling in list_spellings(part)}
 
     def _is_owners(self, word: bytes) -> bool:
@@ -61,7 +61,7 @@ class Needles:
     @cached_property
     def _files_by_id(self) -> Index:
         paths = enumerate(self._files.list_raw_paths())
-        return Index.of_pairs((word, file) for file, path in paths for word in set(_list_ids(path)))
+        return Index.of_pairs((word, file) for file, path in paths for word in set(list_ids(path)))
 
 
 def is_owners_id(files: Sequence[int], is_needed: Callable[[int], bool]) -> bool:
@@ -98,7 +98,7 @@ def _may_be_id(word: bytes) -> bool:
     return bool(is_long_token and _IS_RANDOM.search(word))
 
 
-def _list_ids(path: bytes) -> Iterator[bytes]:
+def list_ids(path: bytes) -> Iterator[bytes]:
     """Yield the folders whose names are ids, and the ids within the file's name, as in `ID_large.jpg`."""
     *folders, name = path.split(b"/")
     yield from (

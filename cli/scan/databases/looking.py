@@ -4,8 +4,7 @@ The databases are opened first, so that a wrong address or a missing right shows
 only after the listing, so that a file which is uploaded meanwhile cannot be listed without its row.
 """
 
-import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
 from itertools import batched
 from pathlib import Path
@@ -18,20 +17,19 @@ from garbagetruck.cli.scan.databases.findings import Findings, Source
 from garbagetruck.cli.scan.progress import show_count, show_reading
 from garbagetruck.cli.scan.request import Request, check_import_file
 from garbagetruck.survey.databases.interface import Database
-from garbagetruck.survey.databases.opening import open_database
+from garbagetruck.survey.databases.opening import list_own_files, open_database
 from garbagetruck.survey.first_look import take_first_look
 from garbagetruck.survey.places.bucket import BucketPlace
 from garbagetruck.survey.places.folder import FolderPlace
+from garbagetruck.survey.reading import check_rights
 from garbagetruck.survey.rules.columns import Text
 from garbagetruck.survey.rules.files import File, Files
 lazy from garbagetruck.cli.scan.declaring import render_handlers
-lazy from garbagetruck.survey.databases.sqlite.address import find_file
 lazy from garbagetruck.survey.suggestions.suggesting import suggest
 
 FILES_PER_ADVANCE = 1_000
 LINK = Source("(a symbolic link)")
 OWN_FILE = Source("(the database's own file)")
-SQLITE_ENDINGS = ("", "-wal", "-shm", "-journal")
 
 
 def open_databases(request: Request, stack: ExitStack) -> dict[str, Database]:
@@ -40,19 +38,12 @@ def open_databases(request: Request, stack: ExitStack) -> dict[str, Database]:
     for dsn in request.databases:
         with show_count("connecting"):
             database = stack.enter_context(closing(open_database(dsn)))
-            next(database.read(database.list_columns()), None)  # a reading begins with the check of the rights
+            check_rights(database)
         if all(each.title != database.title for each in databases.values()):
             databases[dsn] = database
     if request.import_file:
-        check_import_file(request, list(_list_database_files(databases.values())))
+        check_import_file(request, list(list_own_files(databases.values())))
     return databases
-
-
-def _list_database_files(databases: Iterable[Database]) -> Iterator[str]:
-    """Yield the real paths of the files in which SQLite keeps these databases."""
-    for each in databases:
-        if each.kind == "sqlite":
-            yield from (os.path.realpath(find_file(each.title)) + ending for ending in SQLITE_ENDINGS)
 
 
 class DatabaseScan:
@@ -92,7 +83,7 @@ class DatabaseScan:
         spared = dict.fromkeys(place.list_linked(), LINK)
         if isinstance(place, FolderPlace):
             self.unreadable = place.unreadable
-            own = (Path(each) for each in _list_database_files(self._databases))
+            own = (Path(each) for each in list_own_files(self._databases))
             spared |= {str(each.relative_to(place.real)): OWN_FILE for each in own if each.is_relative_to(place.real)}
         return spared
 

@@ -1,7 +1,5 @@
 """Checks the places in a configuration, for `config check`, for `up`, and before a reload. This does blocking I/O."""
 
-import asyncio
-import contextlib
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -12,20 +10,17 @@ from garbagetruck.base.references import Declaration
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Site, locate
-from garbagetruck.cluster.cleanup.references.places import HasReferences, list_declarations, list_roots
-from garbagetruck.cluster.cleanup.references.sample import SAMPLE_ROWS, Observe, WrongPlaceError, verify_sample
-from garbagetruck.cluster.cleanup.references.watch import call_database
-from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, build_registry
+from garbagetruck.cluster.cleanup.references.places import list_declarations, list_roots
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registry
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine.references.place_relations import is_within, overlaps
 
 _FILE = "file:"
 
 
-def check_places(handlers: Mapping[str, HandlerSettings], *, look: bool) -> list[HandlerSettingsError]:
-    """Return what is wrong with the places that these handlers declare. With `look`, also sample their rows.
+def check_places(handlers: Mapping[str, HandlerSettings]) -> list[HandlerSettingsError]:
+    """Return what is wrong with the places that these handlers declare.
 
     Nothing is returned while the options of a handler are invalid, because its roots are then unknown.
     """
@@ -35,8 +30,7 @@ def check_places(handlers: Mapping[str, HandlerSettings], *, look: bool) -> list
     registry = build_registry(handlers.values(), run_blocking=run_directly, faults=faults)
     if faults:
         return []
-    problems = [*find_place_problems(registry)]
-    return problems or ([*_find_sample_problems(registry)] if look else [])
+    return [*find_place_problems(registry)]
 
 
 def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
@@ -48,48 +42,9 @@ def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsEr
         elif located.site.root.location.startswith("/"):
             yield from _check_folders(declaration, located.site)
     for (first, one), (second, other) in combinations(found, 2):
-        if one.target and other.target and overlaps(one.target, other.target):
+        if one.target and other.target not in ("", one.target) and overlaps(one.target, other.target):
             problem = f"{second.place} overlaps {first.place} of handlers.{first.handler}.references.{first.name}"
-            yield _build_error(second, problem, "only one declaration can decide about a file; give each its own place")
-
-
-def _find_sample_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
-    """Yield a problem for each place whose rows name no existing file. The handlers must not be started.
-
-    A database that cannot be reached is no problem here, because its handler's own check reports that.
-    """
-    for declaration, owner in list_declarations(registry.handlers):
-        site = _locate(declaration, registry).site
-        cleaner = site and registry.find(site.handler)
-        if site and cleaner and cleaner.built_in:
-            try:
-                asyncio.run(_verify_sample(declaration, owner, site, cleaner))
-            except WrongPlaceError as error:
-                yield _build_error(declaration, f"{error.problem}{error.example}", error.remedy)
-
-
-async def _verify_sample(declaration: Declaration, owner: HasReferences, site: Site, cleaner: Registered) -> None:
-    async with contextlib.AsyncExitStack() as started:
-        try:
-            started.push_async_callback(owner.stop)
-            await owner.start()
-            values = await call_database(owner.row_databases[declaration.name].sample(SAMPLE_ROWS))
-            if not site.root.location.startswith("/"):
-                started.push_async_callback(cleaner.handler.stop)
-                await cleaner.handler.start()
-        except Exception:  # noqa: BLE001 - each kind of handler has errors of its own, and its own check reports them
-            return
-        # A `file` handler is not started, because it would then write into its roots.
-        observe = _look_at_file(site) if site.root.location.startswith("/") else cleaner.handler.observe
-        await verify_sample(values, declaration, site, observe)
-
-
-def _look_at_file(site: Site) -> Observe:
-    async def observe(parameters: Mapping[str, str]) -> str:
-        exists = await asyncio.to_thread(os.path.lexists, f"{site.root.location}/{parameters['path']}")
-        return NOT_OBSERVED if exists else ABSENT
-
-    return observe
+            yield _build_error(second, problem, "declarations of the same files must have the same `place`")
 
 
 def _locate(declaration: Declaration, registry: HandlerRegistry) -> Located:

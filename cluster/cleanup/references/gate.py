@@ -1,131 +1,122 @@
 """The gate through which every cleanup in or around a place passes: before its attempt, and under its claim (I19).
 
-The first question needs no slot and no handler, so a file that a row holds costs its store nothing. Only a resource
-that no row holds is *cleared* for an attempt. A clearance allows no deletion: that is decided under the claim.
-
 Invariants:
 
 - Without a place, the gate looks at no resource.
-- A slow or dead database delays only the cleanups of its place. Their questions wait in a *lane* of their own, those
-  that do not fit into it are postponed, and an attempt gives up its slot if its decision is slow.
-- The postponed cleanups of a place fall due again at a bounded rate, so that they do not flood the log.
-
-This module does not deal with what the answers mean (`questions.py`).
+- A cleanup that may not run needs no slot and no handler. It is forgotten or postponed, and delays no other.
+- Under the claim, a file goes only if it is the very one that the survey has seen.
+- No folder in or around a place is deleted.
+- An erasure needs no survey, but an answer from the rows that is a few seconds old. It is never forgotten (I20).
 """
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from functools import partial
-from itertools import takewhile
+from dataclasses import replace
+from itertools import groupby, islice
 
 import structlog
 
-from garbagetruck.base.units import NS_PER_S
+from garbagetruck.base.units import MINUTE_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import Next
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
-from garbagetruck.cluster.cleanup.references import questions
-from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey
-from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling
-from garbagetruck.cluster.cleanup.references.watch import Watches
+from garbagetruck.cluster.cleanup.references import naming
+from garbagetruck.cluster.cleanup.references.child import JobError
+from garbagetruck.cluster.cleanup.references.places import Place
+from garbagetruck.cluster.cleanup.references.rulings import CLEAN, NEXT_SURVEY, Claimed, Course, Ruling
+from garbagetruck.cluster.cleanup.references.service import NodeReferences
 from garbagetruck.cluster.config.executor import GROUP_MAX
+from garbagetruck.cluster.handlers.interface import ABSENT
 from garbagetruck.cluster.machine.records import Resource, ResourceKey
 from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.records.sentences import FOLDER_IN_PLACE
+from garbagetruck.cluster.machine.references.place_relations import is_within
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 
-LANE_MAX = 4 * GROUP_MAX
-"""The most resources that wait for their first question in one lane, and also the most that wait for a decision."""
-SLOW_S = 0.2
-"""A database is slow if it takes longer than this for a group."""
-PATIENCE_S = 1.0
-"""How long a database may stay slow before the files that do not fit into its lane are postponed.
-
-Until then they delay the cleanups behind them. But postponed files return slowly, so one slow answer must not do that.
-"""
-TOO_SLOW = "the database answers too slowly for all files that are due"
-HAS_GUESTS = "another resource protects the file, because it is being read, or has a ticket or a hold"
+QUEUE_MAX = 4 * GROUP_MAX
+"""The most resources that wait to be forgotten or postponed, and the most erasures that wait for one place's rows."""
 CLEARED_S = 10.0
-"""How long a clearance lasts. A resource that gets no attempt in that time is asked about again."""
-WAIT_SHARE = 0.1
-"""A cleanup is postponed by this share of the time that it has waited so far, within the next two limits."""
-WAIT_MS_MIN = 1_000
-WAIT_MS_MAX = 300_000
-WAITS_PER_S_MAX = 500
-"""The most postponed cleanups of one lane that fall due again in a second."""
-
-LaneKey = tuple[PlaceKey, ...]
+"""How long the answer of the rows serves an erasure."""
+BLOCKED_AGAIN_MS = 10 * MINUTE_MS
+"""For how long a cleanup is postponed in a place that cannot be surveyed. The next survey ends that wait."""
+HAS_GUESTS = "another resource protects the file, because it is being read, or has a ticket or a hold"
+ROW_BLOCKS_ERASURE = "the erasure goes on once you delete that row, or give it another value"
+EXCEPT_BLOCKS_ERASURE = "the option `except` of its place covers the file; take it out of that, or cancel the erasure"
+NOT_AS_SURVEYED = "the file is not one that the last survey has listed, or its handler cannot tell"
 
 _log = structlog.get_logger(__name__)
-
-
-@dataclass(slots=True)
-class _Lane:
-    """The resources that touch the same places, and wait for their first question."""
-
-    key: LaneKey
-    asked: deque[Resource] = field(default_factory=deque)
-    turned_away: deque[Resource] = field(default_factory=deque)
-    """The resources that wait to be postponed, because the database is slow and `asked` is full."""
-    is_slow: bool = False
-    """True once the database has been slow for `PATIENCE_S`, and until it answers quickly."""
-    patience: asyncio.TimerHandle | None = None
-    """The timer that sets `is_slow`. None unless the database has been slow since its last quick answer."""
-    slow_calls: int = 0
-    """The number of calls that are slow and still running."""
-    deciding: int = 0
-    returning: Counter[int] = field(default_factory=Counter)
-    """How many postponed cleanups fall due again in each second of cluster time."""
-    full_until_s: int = 0
-    """The last second that postponed cleanups have overflowed into."""
 
 
 class Gate:
     """The gate for one term of this node as leader. Runs on the executor's loop.
 
-    `busy` is the executor's set of resources that must get no attempt. The gate adds those that it asks about, and
-    gives each back through `on_end`. `wake` makes the executor look
-    for work again. `spawn` starts a task that is cancelled when the leadership ends.
+    `busy` is the executor's set of resources that must get no attempt. The gate adds those that it takes, and gives each
+    back through `on_end`. `spawn` starts a task that is cancelled when the leadership ends.
     """
 
     def __init__(
         self,
-        watches: Watches,
+        references: NodeReferences,
         *,
         ledger: Ledger,
         busy: set[ResourceKey],
         on_end: Callable[[ResourceKey, Next], None],
-        wake: Callable[[], None],
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
         monotonic_ns: Callable[[], int],
     ) -> None:
-        self._watches = watches
-        self._places = watches.places
+        self._references = references
+        self._places = references.places
         self._ledger = ledger
         self._busy = busy
         self._on_end = on_end
-        self._wake = wake
         self._spawn = spawn
         self._monotonic_ns = monotonic_ns
-        self._lanes: dict[LaneKey, _Lane] = {}
+        self._queues: dict[str, deque[Resource]] = {}
+        """The erasures, by the target of their first place. The other resources have the empty key."""
         self._cleared: dict[tuple[int, int], int] = {}
-        """When each clearance ends, by the resource's generation and revision. The oldest comes first."""
+        """Until when no row is taken to name the files of an erasure, by its generation and its id."""
 
     def has_places(self) -> bool:
         return self._places.has_declarations or bool(self._places.recorded)
 
-    def find_lane(self, resource: Resource) -> LaneKey:
-        """Return the places that have a say in the resource's cleanups. Most resources have none."""
-        return tuple(each.key for each in questions.find_places(resource, self._places.list_all()))
-
     def count_removable_folders(self, folder: str) -> int | None:
-        """Return how many folders, from this one upwards, are neither in nor around a place. None if all are so."""
-        places = self._places.list_all()
+        """Return how many folders, from this one upwards, are neither a place nor around one. None if all are so."""
+        guarded = [each for place in self._places.list_all() for each in place.guarded]
         for count, each in enumerate((folder, *parent_paths(folder))):
-            if any(place.touches(each) for place in places):
+            if any(each == target or is_within(target, each) for target in guarded):
                 return count
         return None
+
+    def _find_places(self, resource: Resource) -> list[Place]:
+        """Return one declaration of each place in or around which the resource has a cleanup left."""
+        targets = [each.target for each in resource.cleanups_left]
+        return list({each.target: each for each in self._places.list_all() if any(map(each.touches, targets))}.values())
+
+    def _rule(self, resource: Resource) -> Ruling | None:
+        """Return the ruling, or None for an erasure that must ask the rows first."""
+        found = [self._rule_in(place, resource) for place in self._find_places(resource)]
+        for course in (Course.FORGET, Course.WAIT):
+            if ruling := next((each for each in found if each and each.course is course), None):
+                return ruling
+        if found and self._ledger.has_guests(resource):
+            return Ruling(Course.WAIT, HAS_GUESTS)
+        return None if None in found else replace(CLEAN, needs_undo=any(each and each.needs_undo for each in found))
+
+    def _rule_in(self, place: Place, resource: Resource) -> Ruling | None:
+        if problem := self._references.find_problem_of_plan(place):
+            return _wait_for(place, Ruling(Course.WAIT, problem, None if resource.erasure_id else BLOCKED_AGAIN_MS))
+        paths = naming.list_files(resource.cleanups_left, place.target)
+        if not paths:
+            return CLEAN
+        surveyor = self._references.get_surveyor(place.target)
+        if not resource.erasure_id:
+            return _wait_for(place, surveyor.rule(resource))
+        if any(map(surveyor.plan.policy.is_excepted, paths)):
+            return Ruling(Course.WAIT, EXCEPT_BLOCKS_ERASURE)
+        if any(each.target == surveyor.handover.returning for each in resource.cleanups_left):
+            return Ruling(Course.WAIT, "the file is just being brought back")
+        is_cleared = self._cleared.get((resource.generation, resource.erasure_id), 0) > self._monotonic_ns()
+        return CLEAN if is_cleared else None
 
     # -- Before the attempt -----------------------------------------------------------------------------------------
 
@@ -133,57 +124,34 @@ class Gate:
         """Return the waiting resources that may get an attempt now. The gate takes the others as they are read."""
         if not (self._places.has_declarations or self._places.recorded):
             return waiting
-        places = self._places.list_all()
-        self._drop_old_clearances()
-        return {namespace: self._sift_queue(queue, places) for namespace, queue in waiting.items()}
+        return {namespace: self._sift_queue(queue) for namespace, queue in waiting.items()}
 
-    def has_cleared(self, resource: Resource) -> bool:
-        return (resource.generation, resource.revision) in self._cleared
-
-    def _sift_queue(self, queue: Iterator[Resource], places: Sequence[Place]) -> Iterator[Resource]:
-        for resource in queue:
+    def _sift_queue(self, waiting: Iterator[Resource]) -> Iterator[Resource]:
+        for resource in waiting:
             if resource.key in self._busy:
                 continue
-            key = tuple(each.key for each in questions.find_places(resource, places))
-            if not key:
+            ruling = self._rule(resource)
+            if ruling and ruling.course is Course.CLEAN:
                 yield resource
                 continue
-            lane = self._get_lane(key)
-            is_cleared = self.has_cleared(resource)
-            if is_cleared and lane.deciding < LANE_MAX:
-                yield resource
-            elif not is_cleared and len(lane.asked) < LANE_MAX:
-                self._take(resource, lane.asked, partial(self._ask, lane))
-            elif lane.is_slow and len(lane.turned_away) < LANE_MAX:
-                self._take(resource, lane.turned_away, partial(self._turn_away, lane))
-            else:
-                return  # the lane is full, but moves quickly
+            key = "" if ruling else self._find_places(resource)[0].target
+            if len(self._queues.get(key, ())) < QUEUE_MAX:
+                self._take(resource, key)
+            elif not key:
+                return  # that queue moves quickly
 
-    def _get_lane(self, key: LaneKey) -> _Lane:
-        if key not in self._lanes:
-            self._lanes[key] = _Lane(key)
-        return self._lanes[key]
-
-    def _drop_old_clearances(self) -> None:
-        now_ns = self._monotonic_ns()
-        for key, _ in [*takewhile(lambda each: each[1] <= now_ns, self._cleared.items())]:
-            del self._cleared[key]
-
-    def _take(
-        self,
-        resource: Resource,
-        queue: deque[Resource],
-        settle: Callable[[Sequence[Resource]], Coroutine[None, None, set[ResourceKey]]],
-    ) -> None:
-        """Add the resource to a queue. A task passes the queue to `settle` in groups, as long as it is not empty."""
+    def _take(self, resource: Resource, key: str) -> None:
+        """Add the resource to a queue. A task settles the queue in groups, as long as it is not empty."""
+        queue = self._queues.setdefault(key, deque())
 
         async def work_off_queue() -> None:
             while queue:
-                group = [queue[at] for at in range(min(len(queue), GROUP_MAX))]
-                failed = await settle(group)
+                group = list(islice(queue, QUEUE_MAX if key else GROUP_MAX))
+                rulings = await self._ask_rows(group) if key else map(self._rule, group)
+                failed = await self._propose(list(zip(group, rulings, strict=True)))
                 for _ in group:
-                    key = queue.popleft().key
-                    self._on_end(key, Next.REST if key in failed else Next.FREE)
+                    settled = queue.popleft().key
+                    self._on_end(settled, Next.REST if settled in failed else Next.FREE)
 
         def give_back_if_cancelled(task: asyncio.Task[None]) -> None:
             while task.cancelled() and queue:
@@ -194,105 +162,79 @@ class Gate:
         queue.append(resource)
         self._busy.add(resource.key)
 
-    async def _ask(self, lane: _Lane, group: Sequence[Resource]) -> set[ResourceKey]:
-        """Clear, forget or postpone each resource. Return those for which that has failed."""
-        with self._timing(lane, lambda: None):
-            rulings = await questions.ask(group, self._watches, self._ledger)
-        until_ns = self._monotonic_ns() + round(CLEARED_S * NS_PER_S)
-        stopped = []
-        for resource, ruling in zip(group, rulings, strict=True):
-            if ruling.course is not Course.CLEAN:
-                stopped.append((resource, ruling))
-            elif self._ledger.has_guests(resource):
-                stopped.append((resource, Ruling(Course.WAIT, HAS_GUESTS)))
+    async def _ask_rows(self, erasures: Sequence[Resource]) -> list[Ruling]:
+        files = [[each.target for each in resource.cleanups_left if naming.is_file(each)] for resource in erasures]
+        try:
+            columns = await self._references.ask_rows([each for targets in files for each in targets])
+        except JobError as error:
+            return [Ruling(Course.WAIT, f"rows decide about the file, but {error}")] * len(erasures)
+        now_ns = self._monotonic_ns()
+        self._cleared = {key: until_ns for key, until_ns in self._cleared.items() if until_ns > now_ns}
+        rulings = []
+        for resource, targets in zip(erasures, files, strict=True):
+            if column := next(filter(None, map(columns.get, targets)), ""):
+                rulings.append(Ruling(Course.WAIT, f"a row refers to the file in {column}; {ROW_BLOCKS_ERASURE}"))
             else:
-                self._cleared[resource.generation, resource.revision] = until_ns
-        return await self._propose(lane, stopped)
+                self._cleared[resource.generation, resource.erasure_id] = now_ns + round(CLEARED_S * NS_PER_S)
+                rulings.append(CLEAN)
+        return rulings
 
-    async def _turn_away(self, lane: _Lane, group: Sequence[Resource]) -> set[ResourceKey]:
-        ruling = Ruling(Course.WAIT, f"rows decide about the file, but {TOO_SLOW}")
-        return await self._propose(lane, [(each, ruling) for each in group])
-
-    async def _propose(self, lane: _Lane, stopped: Sequence[tuple[Resource, Ruling]]) -> set[ResourceKey]:
-        """Forget or postpone each resource, and return those for which that has failed."""
+    async def _propose(self, ruled: Sequence[tuple[Resource, Ruling | None]]) -> set[ResourceKey]:
+        """Forget or postpone each resource that may not be cleaned, and return those for which that has failed."""
+        stopped = [(resource, ruling) for resource, ruling in ruled if ruling and ruling.course is not Course.CLEAN]
         failed = {resource.key for resource, _ in stopped}
-        for namespace in sorted({namespace for namespace, _ in failed}):  # a proposal serves one namespace
-            own = [(resource, ruling) for resource, ruling in stopped if resource.namespace == namespace]
-            operations = [self._schedule(lane, *each).to_operation(each[0]) for each in own]
+        stopped.sort(key=lambda each: each[0].namespace)
+        for _, group in groupby(stopped, lambda each: each[0].namespace):  # a proposal serves one namespace
+            own = list(group)
             try:
-                outcomes = await self._ledger.propose(operations)
+                outcomes = await self._ledger.propose([ruling.to_operation(resource) for resource, ruling in own])
             except ProposalError:
                 break
             for (resource, ruling), outcome in zip(own, outcomes, strict=True):
-                if isinstance(outcome, Refused):
-                    continue
-                failed.remove(resource.key)
-                if ruling.held_in is not None:
-                    self._places.files_held[ruling.held_in] += 1
-                    _log.info("cleanup_referenced", namespace=namespace, resource=resource.name, because=ruling.reason)
+                if not isinstance(outcome, Refused):
+                    failed.remove(resource.key)
+                    self._note(resource, ruling)
         return failed
 
-    def _schedule(self, lane: _Lane, resource: Resource, ruling: Ruling) -> Ruling:
-        """Add to a ruling to wait when to ask again: at a whole second that has room, so that groups form."""
-        if ruling.course is not Course.WAIT or ruling.again_in_s is not None:
-            return ruling
-        if resource.erasure_id:  # The machine chooses a shorter wait for it, and bounds that rate itself.
-            return ruling
-        now_ms = self._ledger.clock_ms()
-        waited_ms = now_ms - resource.orphaned_ms - resource.grace_ms
-        wait_ms = min(max(WAIT_MS_MIN, round(waited_ms * WAIT_SHARE)), WAIT_MS_MAX)
-        second = round((now_ms + wait_ms) / 1_000)
-        if second not in lane.returning:
-            lane.returning = Counter({at: count for at, count in lane.returning.items() if at * 1_000 > now_ms})
-        if lane.returning[second] >= WAITS_PER_S_MAX:
-            second = max(second, lane.full_until_s)
-            while lane.returning[second] >= WAITS_PER_S_MAX:
-                second += 1
-            lane.full_until_s = second
-        lane.returning[second] += 1
-        return replace(ruling, again_in_s=second - now_ms / 1_000)
+    def _note(self, resource: Resource, ruling: Ruling) -> None:
+        if ruling.course is Course.FORGET:
+            self._references.counts.update((each.target, "held") for each in self._find_places(resource))
+            _log.info("cleanup_referenced", namespace=resource.namespace, resource=resource.name, because=ruling.reason)
 
     # -- Under the claim --------------------------------------------------------------------------------------------
 
-    async def decide(
-        self, key: LaneKey, claimed: Sequence[Claimed], remaining_s: Callable[[], float], on_slow: Callable[[], None]
-    ) -> list[Ruling]:
-        """Return the final ruling for each claimed resource of one lane. Call `on_slow` if that takes long."""
-        lane = self._get_lane(key)
-        lane.deciding += len(claimed)
-        try:
-            with self._timing(lane, on_slow):
-                rulings = await questions.decide(claimed, self._watches, self._ledger, remaining_s)
-        finally:
-            lane.deciding -= len(claimed)
-        self._places.files_held.update(each.held_in for each in rulings if each.held_in is not None)
-        return [self._schedule(lane, each.resource, ruling) for each, ruling in zip(claimed, rulings, strict=True)]
+    def decide(self, claimed: Claimed) -> Ruling:
+        """Return the final ruling for a claimed resource."""
+        resource = claimed.resource
+        cleanup = resource.cleanup
+        assert cleanup is not None, "a claimed resource must have a cleanup"
+        ruling = self._rule(resource) or Ruling(Course.WAIT, "the rows must be asked again")
+        if ruling.course is not Course.CLEAN:
+            return ruling
+        for place in self._find_places(resource):
+            is_around = not is_within(cleanup.target, place.target)
+            if place.touches(cleanup.target) and naming.deletes_folder(cleanup, claimed.identity, is_around=is_around):
+                return _refuse_folder(place, resource)
+            if is_around or resource.erasure_id or claimed.identity == ABSENT or not naming.is_file(cleanup):
+                continue
+            sighted = self._references.get_surveyor(place.target).find_sighted(
+                naming.to_path(cleanup.target, place.target)
+            )
+            if sighted is None or sighted != claimed.sighted:
+                return _wait_for(place, Ruling(Course.WAIT, f"{NOT_AS_SURVEYED}, so {NEXT_SURVEY}"))
+            return ruling
+        return CLEAN
 
-    @contextmanager
-    def _timing(self, lane: _Lane, on_slow: Callable[[], None]) -> Iterator[None]:
-        """Call `on_slow` once the body has taken too long, and keep `lane.is_slow` up to date."""
-        loop = asyncio.get_running_loop()
-        is_quick = True
 
-        def lose_patience() -> None:
-            lane.is_slow = True
-            self._wake()
+def _wait_for(place: Place, ruling: Ruling) -> Ruling:
+    if ruling.course is not Course.WAIT:
+        return ruling
+    return replace(ruling, reason=f"rows decide about {place.location}, but {ruling.reason}")
 
-        def note_slow_answer() -> None:
-            nonlocal is_quick
-            is_quick = False
-            lane.slow_calls += 1
-            lane.patience = lane.patience or loop.call_later(PATIENCE_S, lose_patience)
-            on_slow()
 
-        timer = loop.call_later(SLOW_S, note_slow_answer)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            if not is_quick:
-                lane.slow_calls -= 1
-            elif lane.patience is not None and not lane.slow_calls:
-                lane.patience.cancel()
-                lane.patience = None
-                lane.is_slow = False
+def _refuse_folder(place: Place, resource: Resource) -> Ruling:
+    remedy = "lease single files there, and end this cleanup with `cleanup discard`"
+    if resource.erasure_id:
+        remedy = "cancel this erasure with `erase --cancel`, and erase single files there"
+    because = f"because rows may refer to files in it ({place.label})"
+    return Ruling(Course.REFUSE, f"{FOLDER_IN_PLACE} {place.location} is deleted, {because}; {remedy}")

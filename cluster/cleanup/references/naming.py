@@ -3,6 +3,7 @@
 A bucket's key is percent-encoded in a target, but not in a row. A file's path is the same in both.
 """
 
+from collections.abc import Iterable
 from urllib.parse import unquote
 
 from garbagetruck.base.object_stores import is_object_target
@@ -22,13 +23,22 @@ def to_path(target: str, place_target: str) -> str:
     return path
 
 
-def is_upload(target: str) -> bool:
-    """Return True for the target of an unfinished upload, whose cleanup deletes no object."""
-    return is_object_target(target) and f"/{UPLOADS_SEGMENT}/" in target
+def is_file(cleanup: CleanupSpec) -> bool:
+    """Return False if the cleanup shows that it deletes no file or object: it is for a prefix, or aborts an upload."""
+    is_upload = is_object_target(cleanup.target) and f"/{UPLOADS_SEGMENT}/" in cleanup.target
+    return not (is_upload or _names_prefix(cleanup))
 
 
-def names_prefix(cleanup: CleanupSpec) -> bool:
-    """Return True if the cleanup deletes everything under a prefix of a bucket."""
+def list_files(cleanups: Iterable[CleanupSpec], place_target: str) -> list[str]:
+    """Return the paths of the files that these cleanups delete in a place."""
+    return [
+        to_path(each.target, place_target)
+        for each in cleanups
+        if is_within(each.target, place_target) and is_file(each)
+    ]
+
+
+def _names_prefix(cleanup: CleanupSpec) -> bool:
     return any(key == "prefix" for key, _ in cleanup.parameters)
 
 
@@ -37,7 +47,7 @@ def deletes_folder(cleanup: CleanupSpec, identity: str, *, is_around: bool) -> b
 
     `is_around` says that the target is a place, or contains one. So it is a folder, even if its handler does not tell.
     """
-    if names_prefix(cleanup):
+    if _names_prefix(cleanup):
         return True
     if identity == ABSENT or any(key == "key" for key, _ in cleanup.parameters):
         return False

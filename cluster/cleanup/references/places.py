@@ -4,20 +4,20 @@ Invariants:
 
 - The table is never older than the handlers or the replicated state: it is rebuilt when it is read after a change.
 - A place guards its files as soon as it is declared or recorded, even if it has a problem.
+- If one declaration of a place has a problem, all have.
 
-This module performs no I/O. It does not deal with what a place's database says (`watch.py`).
+This module performs no I/O.
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol, runtime_checkable
 
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.references import Declaration
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Roots, Route, Site, locate
+from garbagetruck.cluster.cleanup.references.plans import Plan
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
     HandlerFaultError,
@@ -26,8 +26,8 @@ from garbagetruck.cluster.cleanup.registry import (
     UnknownHandlerError,
 )
 from garbagetruck.cluster.cleanup.wrappers import Retirable
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.references import RowDatabase
+from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.references import DeclaresPlaces, HoldsPlaces
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import RecordedPlace
 from garbagetruck.cluster.machine.references.place_relations import overlaps, to_real_location
@@ -38,24 +38,9 @@ PlaceKey = tuple[str, str]
 _EVERY_FILE = "file:"
 
 
-@runtime_checkable
-class HasReferences(Protocol):
-    """A handler that can declare places, as the `sql` handler does."""
-
-    @property
-    def declarations(self) -> Sequence[Declaration]: ...
-
-    @property
-    def row_databases(self) -> Mapping[str, RowDatabase]: ...
-
-    async def start(self) -> None: ...
-
-    async def stop(self) -> None: ...
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """One place as this node sees it. If it has no problem, it is declared and recorded, and has a site."""
+    """One declaration of a place, as this node sees it. If it has no problem, it is declared and recorded, and has a site."""
 
     handler: str
     name: str
@@ -65,7 +50,7 @@ class Place:
     guarded: tuple[str, ...]
     """The targets in and around which nothing is deleted without regard to this place."""
     declaration: Declaration | None = None
-    database: RowDatabase | None = None
+    database: DeclaresPlaces | None = None
     site: Site | None = None
     recorded: RecordedPlace | None = None
     problem: str = ""
@@ -85,18 +70,22 @@ class Place:
         return any(overlaps(target, each) for each in self.guarded)
 
 
-def list_declarations(handlers: Sequence[Registered]) -> Iterator[tuple[Declaration, HasReferences]]:
+def list_declarations(handlers: Sequence[Registered]) -> Iterator[tuple[Declaration, DeclaresPlaces]]:
     """Yield each declaration of these handlers, with its handler."""
     for each in handlers:
-        handler = each.handler.inner if isinstance(each.handler, Retirable) else each.handler
-        if each.built_in and isinstance(handler, HasReferences):
+        handler = _unwrap(each)
+        if each.built_in and isinstance(handler, DeclaresPlaces):
             yield from ((declaration, handler) for declaration in handler.declarations)
 
 
+def _unwrap(registered: Registered) -> Handler:
+    return registered.handler.inner if isinstance(registered.handler, Retirable) else registered.handler
+
+
 def list_roots(handlers: Sequence[Registered]) -> Roots:
-    """Return the handlers' roots. Those with a trash come first, because the first of equal roots deletes."""
+    """Return the handlers' roots. The first of equal roots deletes, so those that can undo that come first."""
     roots = [(each, root) for each in handlers for root in each.handler.list_temporary_roots()]
-    roots.sort(key=lambda each: not _has_trash(*each))
+    roots.sort(key=lambda each: (not isinstance(_unwrap(each[0]), HoldsPlaces), not _has_trash(*each)))
     return [(each.settings.name, root) for each, root in roots]
 
 
@@ -115,10 +104,7 @@ class Places:
         self._built_from: object = None
         self._routes: dict[str, Route] = {}
         """The paths to which the symbolic links in a declared path lead, by that path."""
-        self.files_held: Counter[PlaceKey] = Counter()
-        """How many due cleanups this node has ended because rows hold their files. It is only for the metrics."""
-        self.files_handed_over: Counter[PlaceKey] = Counter()
-        """Likewise, how many files of dropped rows this node has made orphans."""
+        self._plans: dict[str, Plan] = {}
         self.handlers_changed = asyncio.Event()
         self.has_declarations = any(list_declarations(registry.handlers))
         self.recorded = machine.follow_recorded_places()
@@ -135,18 +121,17 @@ class Places:
         if recorded != self._built_from:
             self._built_from = recorded
             self._places = self._build_places()
+            self._plans = {each.target: self._build_plan(each) for each in self._places if not each.problem}
         return self._places
+
+    @property
+    def plans(self) -> Mapping[str, Plan]:
+        """The places that have no problem, by target."""
+        self.list_all()
+        return self._plans
 
     def find_declared(self, key: PlaceKey) -> Place | None:
         return next((each for each in self.list_all() if each.key == key and each.declaration), None)
-
-    def find_record(self, target: str) -> RecordedPlace | None:
-        return next((each.recorded for each in self.list_all() if each.recorded and each.target == target), None)
-
-    def is_still_usable(self, place: Place) -> bool:
-        """Return True if the place has no problem now, and its database and target are still the same."""
-        now = self.find_declared(place.key)
-        return now is not None and not now.problem and now.database is place.database and now.target == place.target
 
     def set_route(self, path: str, route: Route) -> None:
         """Note the paths to which the symbolic links in a declared path lead."""
@@ -167,20 +152,36 @@ class Places:
         self.handlers_changed.set()
 
     def _build_places(self) -> tuple[Place, ...]:
-        recorded = {each.target: each for each in self._machine.recorded_places()}
+        recorded = {(key, each.target): each for each in self._machine.recorded_places() for key in each.declarations}
         places = []
         for declaration, handler in list_declarations(self._registry.handlers):
-            place = self._build_declared_place(declaration, handler.row_databases.get(declaration.name))
-            own = [each for each in recorded.values() if (each.handler, each.name) == place.key]
+            place = self._build_declared_place(declaration, handler)
             # A place that cannot be located just now, as while its store is down, is taken to be the recorded one.
-            if record := next((each for each in own if place.target in ("", each.target)), None):
-                guarded = tuple(dict.fromkeys((*place.guarded, record.target)))
-                place = replace(place, target=record.target, guarded=guarded, recorded=recorded.pop(record.target))
+            own = (target for key, target in recorded if key == place.key and place.target in ("", target))
+            if target := next(own, None):
+                guarded = tuple(dict.fromkeys((*place.guarded, target)))
+                place = replace(place, target=target, guarded=guarded, recorded=recorded.pop((place.key, target)))
             places.append(place)
-        places += map(_build_undeclared_place, recorded.values())
-        return tuple(replace(each, problem=each.problem or self._find_problem(each, places)) for each in places)
+        places += (_build_undeclared_place(key, record) for (key, _), record in recorded.items())
+        places = [replace(each, problem=each.problem or self._find_problem(each, places)) for each in places]
+        return tuple(
+            replace(each, problem=each.problem or _describe_problem_of_others(each, places)) for each in places
+        )
 
-    def _build_declared_place(self, declaration: Declaration, database: RowDatabase | None) -> Place:
+    def _build_plan(self, place: Place) -> Plan:
+        own = sorted((each for each in self._places if each.target == place.target), key=lambda each: each.key)
+        site = own[0].site
+        store = site and self._find_store(site)
+        assert site and store, "a place without a problem must have a store"
+        declarations = tuple(each.declaration for each in own if each.declaration)
+        return Plan(place.target, site, declarations, store, tuple(each.database for each in own if each.database))
+
+    def _find_store(self, site: Site) -> HoldsPlaces | None:
+        registered = self._registry.find(site.handler)
+        handler: object = registered and _unwrap(registered)
+        return handler if isinstance(handler, HoldsPlaces) else None
+
+    def _build_declared_place(self, declaration: Declaration, database: DeclaresPlaces) -> Place:
         located = self._locate(declaration.place)
         return Place(
             handler=declaration.handler,
@@ -208,21 +209,24 @@ class Places:
             return conflict
         if place.recorded is None:
             return "the cluster has not recorded the place yet"
-        if reason := self._registry.disabled.get(place.handler):
-            return f"the handler {place.handler!r} is disabled: {reason}"
-        if place.database is None or self._registry.is_undecided(place.handler):
+        assert place.site is not None, "a place without a site must have a problem of its own"
+        for handler in (place.handler, place.site.handler):
+            if reason := self._registry.disabled.get(handler):
+                return f"the handler {handler!r} is disabled: {reason}"
+        if self._registry.is_undecided(place.handler):
             return f"the nodes have not agreed yet on the database of the handler {place.handler!r}"
+        if self._find_store(place.site) is None:
+            return f"the handler {place.site.handler!r} cannot list it; add a `file`, `s3` or `azure` handler for it"
         return ""
+
+
+def _describe_problem_of_others(place: Place, places: Sequence[Place]) -> str:
+    others = (each for each in places if each.target == place.target and each.problem)
+    return next((f"{each.label} has a say in it, too, and {each.problem}" for each in others), "")
 
 
 def _describe_conflict(place: Place, others: Sequence[Place]) -> str:
     """Return how the cluster's records and this node's declarations disagree about a place, or ""."""
-    if twin := next((each for each in others if each.target == place.target and _is_renamed(place, each)), None):
-        old, new = (twin, place) if place.declaration else (place, twin)
-        return (
-            f"it is recorded for {old.label}, and this node declares it as {new.label}; if you have renamed the"
-            f" declaration on every node, run {_advise_accept(old)}"
-        )
     namesakes = [each for each in others if each.key == place.key]
     remedy = f"once every node has the `place` that you mean, run {_advise_accept(place)}, which ends any other"
     if place.declaration and namesakes:
@@ -233,16 +237,15 @@ def _describe_conflict(place: Place, others: Sequence[Place]) -> str:
         return f"this node has the declaration for {now}, and no longer for {earlier}; {remedy}"
     if place.declaration is None:
         return f"this node lacks the declaration; add it to the node's configuration, or end it with {_advise_accept(place)}"
-    rival = next((each for each in others if each.target and place.touches(each.target)), None)
+    rival = next(
+        (each for each in others if each.target not in ("", place.target) and place.touches(each.target)), None
+    )
     if rival is None:
         return ""
-    problem = f"it overlaps {rival.location} of {rival.label}; only one declaration can decide about a file"
+    problem = (
+        f"it overlaps {rival.location} of {rival.label}; declarations of the same files must have the same `place`"
+    )
     return problem if rival.declaration else f"{problem}; if no node has that one, end it with {_advise_accept(rival)}"
-
-
-def _is_renamed(one: Place, other: Place) -> bool:
-    """Return True if one of two places of the same target is only recorded, and so the other is only declared."""
-    return one.declaration is None or other.declaration is None
 
 
 def _name_apart(place: Place, other: Place) -> str:
@@ -254,10 +257,11 @@ def _advise_accept(place: Place) -> str:
     return format_inline(PROGRAM, "handler", "accept", *argument_words(place.handler))
 
 
-def _build_undeclared_place(record: RecordedPlace) -> Place:
+def _build_undeclared_place(key: PlaceKey, record: RecordedPlace) -> Place:
+    handler, name = key
     return Place(
-        handler=record.handler,
-        name=record.name,
+        handler=handler,
+        name=name,
         location=record.location,
         target=record.target,
         guarded=(record.target,),

@@ -133,6 +133,13 @@ class RootTrash:
                 with contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
                     yield from read_shard_entries(shard)
 
+    def find_entry(self, name: str) -> Entry | None:
+        if self._trash is None:
+            return None
+        with _convert_to_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
+            return next((each for each in read_shard_entries(shard) if each.name == name), None)
+        return None
+
     def check_restorable(self, entry: Entry) -> None:
         """Raise `TrashError`, as `restore` would, if the entry is damaged or its path is taken. Changes nothing."""
         note, parents, name = self._resolve_destination(entry)

@@ -82,6 +82,8 @@ from garbagetruck.cluster.handlers.observations import InspectingHandler, Observ
 from garbagetruck.cluster.handlers.problems import HandlerProblem, HandlerProblemError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_options
 from garbagetruck.cluster.handlers.witnesses import Witness
+lazy from garbagetruck.cluster.handlers.file import place_store
+lazy from garbagetruck.survey.places.interface import PlaceStore
 
 ROOTS_MAX = 64
 LOCK_RETRY_S_MIN = 0.01
@@ -336,6 +338,16 @@ class FileHandler(GroupHandler, InspectingHandler):
         except RootChangedError as error:
             return CleanupResult.failed(str(error), retryable=error.retryable, of_target=error.of_target)
 
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        name = root["root"]
+        return partial(place_store.FolderStore, self._states[name].root.real, folder, has_trash=self.has_trash(name))
+
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
+        place = locate(parameters, self._roots)
+        return await self._run_blocking(
+            partial(place_store.bring_back, place.root.real, place.path, handle, may_proceed)
+        )
+
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
         """Return what the root and its trash have of the target. See `TraceFinder`."""
 
@@ -477,7 +489,7 @@ class FileHandler(GroupHandler, InspectingHandler):
             has_other_links = found.size_bytes is None and is_file_identity(found.identity)
             inode_survives = found.identity != ABSENT and (self.has_trash(place.root.name) or has_other_links)
             if inode_survives and may_be_reused_from_nfs_cache(hop, place, device):
-                return Observation(found.identity, found.size_bytes, is_cached=True)
+                return msgspec.structs.replace(found, is_cached=True)
             return found
 
         return observe_in_thread

@@ -104,7 +104,7 @@ from garbagetruck.cluster.handlers.file.walk import (
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep
 from garbagetruck.cluster.handlers.observations import Observation
-from garbagetruck.cluster.handlers.sparing import SparingCall
+from garbagetruck.cluster.handlers.references import PlaceCall
 
 STAMP = "user.garbagetruck.fencing_token"
 """The extended attribute in which a writer may store its lease's fencing token, in decimal digits."""
@@ -168,9 +168,10 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
         folders.clear_cache()
         return observe(place, folders, device, directories=directories)
     check_removable(status, parent, place.name, device, directories=directories)
-    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # Only removing the last hard link frees the space.
-        return Observation(identity(status), status.st_size)
-    return Observation(identity(status))
+    if not stat.S_ISREG(status.st_mode):
+        return Observation(identity(status))
+    size_bytes = status.st_size if status.st_nlink == 1 else None  # Only removing the last hard link frees the space.
+    return Observation(identity(status), size_bytes, sighted=(status.st_size, hash(status.st_mtime_ns)))
 
 
 def is_target_specific(error: OSError, place: Place) -> bool:
@@ -446,7 +447,7 @@ class Removal:
         from removing it.
         """
         parents = self.place.parents
-        removable = self.call.folders_removable if isinstance(self.call, SparingCall) else len(parents)
+        removable = self.call.folders_removable if isinstance(self.call, PlaceCall) else len(parents)
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
             table.admit_token(self.place.target, self.call.fencing_token)
             table.flush()

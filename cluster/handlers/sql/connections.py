@@ -30,7 +30,6 @@ from garbagetruck.base.printing import HIDDEN, redact_secrets
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
-from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, row_addresses, syntax
 from garbagetruck.cluster.handlers.sql.errors import (
@@ -405,7 +404,7 @@ class Connections:
             connect_timeout_s=parse_duration_ms(options.connect_timeout) / 1_000,
             answer_timeout_s=statement_ms / 1_000 + ANSWER_MARGIN_S,
             writable=True,
-            harmless=(*_ROW_ERRORS, AttemptError, Keep, NotStarted, NotYet, RowsUnknownError),
+            harmless=(*_ROW_ERRORS, AttemptError, Keep, NotStarted, NotYet),
             resets_sessions=True,
             in_transaction={
                 "statement_timeout": str(statement_ms),
@@ -462,14 +461,6 @@ class Connections:
         opening = self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id)
         async with self._translating_errors(opening) as connection:
             yield Transaction(connection, kinds)
-
-    def read_committed(self) -> AbstractAsyncContextManager[Any]:
-        """Like `transaction`, but yield the driver's connection, on which each statement sees all earlier commits.
-
-        The database must have the id that `identify` last returned.
-        """
-        opening = self._pool.transaction("read_committed", wait_s=self._wait_s, database_id=self.database_id)
-        return self._translating_errors(opening)
 
     @asynccontextmanager
     async def _translating_errors(self, opening: AbstractAsyncContextManager[Any]) -> AsyncIterator[Any]:

@@ -22,7 +22,7 @@ This module does not use the PostgreSQL driver directly (see connections.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, override
@@ -40,7 +40,6 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
-from garbagetruck.cluster.handlers.references import RowDatabase, RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, copy_error_with_advice
@@ -52,11 +51,11 @@ from garbagetruck.cluster.handlers.sql.options import (
     describe_stores,
     read_password,
 )
-from garbagetruck.cluster.handlers.sql.references import verification
-from garbagetruck.cluster.handlers.sql.references.database import SqlRowDatabase
 from garbagetruck.cluster.handlers.sql.row_batches import RowBatchAttempt
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
+lazy from garbagetruck.survey.databases.interface import Database
+lazy from garbagetruck.survey.databases.opening import open_database
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections
@@ -76,15 +75,14 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
         self._stores = describe_stores(options, catalogue)
         self._run_blocking = run_blocking
         self._connections: Connections | None = None
-        self.row_databases: Mapping[str, RowDatabase] = {
-            each.name: SqlRowDatabase(each, lambda: self._connections) for each in catalogue.declarations
-        }
-        """The rows of each declaration, by its name. While the handler is not running, every call of theirs fails."""
 
     @property
     def declarations(self) -> Sequence[Declaration]:
         """The places whose files are held by this database's rows, ordered by name."""
         return self._catalogue.declarations
+
+    def describe_database(self) -> Callable[[], Database]:
+        return partial(open_database, self._options.dsn)
 
     @override
     def examine(self) -> Findings:
@@ -92,7 +90,7 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
 
         This blocks, and must not be called from an event loop.
         """
-        return asyncio.run(self._examine_database())
+        return asyncio.run(self._examine_database()) if self._catalogue.statements else Findings()
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -117,6 +115,8 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
+        if not self._catalogue.statements:
+            return {}
         assert self._connections is not None, "the handler must be started first"
         database_id = await self._connections.identify()
         return {"": database_id} if database_id else {}
@@ -124,21 +124,19 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
     @override
     async def start(self) -> None:
         await self._run_blocking(self._check_password_file)  # report a bad file now, not at the first cleanup
-        self._connections = await self._run_blocking(self._create_connections)
-        await self._connections.open()
+        if self._catalogue.statements:
+            self._connections = await self._run_blocking(self._create_connections)
+            await self._connections.open()
 
     @override
     async def probe(self) -> None:
         """Raise `AttemptError` unless the database accepts at least one configured statement.
 
         One valid statement is enough, because an invalid statement fails only its own cleanups, and changes nothing.
-        A handler with declarations only needs a database that answers, because each decision verifies its own tables.
         """
-        assert self._connections is not None, "the handler must be started first"
-        if self.declarations:
-            async with self._connections.transaction({}, readonly=True) as transaction:
-                await transaction.check_snapshot()
+        if not self._catalogue.statements:
             return
+        assert self._connections is not None, "the handler must be started first"
         problems: list[str] = []
         for statement in self._catalogue.statements.values():
             found = await _find_statement_problems(self._connections, statement)
@@ -213,8 +211,6 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
                 self._check_password_file()
                 for statement in self._catalogue.statements.values():
                     problems += await _find_statement_problems(connections, statement)
-                for declaration in self.declarations:
-                    problems += await _find_declaration_problems(connections, declaration)
                 if self._options.row_security and not problems:
                     for statement in self._catalogue.statements.values():
                         warnings += await _find_policy_warnings(connections, statement)
@@ -257,21 +253,6 @@ async def _find_policy_warnings(connections: Connections, statement: Statement) 
                 " and a hidden row counts as gone; give the handler's role a policy for that command"
             )
     return warnings
-
-
-async def _find_declaration_problems(connections: Connections, declaration: Declaration) -> list[str]:
-    """Return why the database is not as declared. An error that affects the whole database is raised instead."""
-    async with connections.transaction({}, readonly=True) as transaction:
-        await transaction.check_snapshot()
-    option = f"references.{declaration.name}"
-    try:
-        async with connections.read_committed() as connection:
-            await verification.verify_tables(connection, declaration)
-            option += ".pending"
-            await verification.check_pending(connection, declaration)
-    except (AttemptError, RowsUnknownError) as error:
-        return [f"{option}: {error}"]
-    return []
 
 
 def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError:

@@ -33,6 +33,7 @@ from garbagetruck.cluster.handlers.settings import (
     serialize_store_options,
 )
 from garbagetruck.cluster.handlers.sql import advice, syntax
+from garbagetruck.cluster.handlers.sql.declarations import describe_declaration, read_declarations
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,
     ParameterKind,
@@ -42,7 +43,6 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     normalize_value,
     read_sql,
 )
-from garbagetruck.cluster.handlers.sql.references.options import describe_declaration, read_declarations
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, NO_TLS_MODE, lacks_tls_mode
 
@@ -105,7 +105,7 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     """The libpq connection URI, such as `postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
     statements: dict[str, StatementOptions] = {}
     references: dict[str, object] = {}
-    """The places whose files are held by rows, by name. `references/options.py` parses them."""
+    """The places whose files are held by rows, by name. `declarations.py` parses them."""
     password_file: str = ""
     """A file that contains only the password. It is read for every new connection, so the password can be rotated."""
     database: str = ""
@@ -145,7 +145,8 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     for name in read.statements:
         for query in ("observe", "keep_if", "unless"):
             reject_empty_secret(handler, options, "statements", name, query)
-    _check_address(handler, read)
+    if is_postgres(read):
+        _check_address(handler, read)
     if not 1 <= read.connections_max <= CONNECTIONS_MAX:
         raise HandlerSettingsError(handler, "connections_max", "is out of bounds", f"write 1 to {CONNECTIONS_MAX}")
     lock_ms = read_duration_ms(handler, "lock_timeout", read.lock_timeout)
@@ -154,6 +155,10 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
         raise HandlerSettingsError(handler, "lock_timeout", "is longer than statement_timeout", "shorten it")
     read_duration_ms(handler, "connect_timeout", read.connect_timeout)
     return read
+
+
+def is_postgres(options: SqlOptions) -> bool:
+    return not options.dsn.startswith(("sqlite", "mysql"))
 
 
 def find_role(options: SqlOptions) -> str:
@@ -532,7 +537,7 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
     The statements are included so that the cluster notices a change of their SQL, which decides what a pending cleanup
     deletes.
     """
-    stores = [_describe_database(Address(options.dsn), catalogue.prefix)]
+    stores = [_describe_database(Address(options.dsn), catalogue.prefix)] if is_postgres(options) else []
     for name, written in sorted(options.statements.items()):
         texts = serialize_store_options(
             parameters=written.parameters,

@@ -1,8 +1,7 @@
 """Produces the `config check` warnings for SQL statements that are valid, but may not do what their author intended."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
-from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
 from garbagetruck.cluster.handlers.sql import advice, syntax
 from garbagetruck.cluster.handlers.sql.options import Catalogue, SqlOptions, Statement, Step
@@ -21,8 +20,6 @@ def find_statement_warnings(handler: str, options: Mapping[str, object]) -> Iter
         key = f"handlers.{handler}.statements.{name}"
         for warning in _find_observe_warnings(statement):
             yield f"{key}: {warning}"
-        for warning in _find_draft_warnings(statement, catalogue.declarations):
-            yield f"{key}: {warning}"
         for step in statement.steps:
             for warning in _find_step_warnings(statement, step):
                 yield f"{key}.{step.name}: {warning}"
@@ -38,22 +35,6 @@ def _find_observe_warnings(statement: Statement) -> Iterator[str]:
         yield f"its `observe` {advice.COUNT_IS_NO_IDENTITY}; {advice.OBSERVE_ONE_ROW}"
     elif statement.batches_max and syntax.selects_only_constants(statement.observe) and not statement.compares_tokens:
         yield f"its `observe` selects a constant, which cannot tell old rows from new ones; {advice.OBSERVE_ONE_ROW}"
-
-
-def _find_draft_warnings(statement: Statement, declarations: Sequence[Declaration]) -> Iterator[str]:
-    """Warn if a statement with `keep_if` deletes drafts from a table in which every row holds its file."""
-    if statement.keep_if is None:
-        return
-    for declaration in declarations:
-        tables = {each.qualified_table: each.table for each in declaration.columns}
-        for qualified, table in tables.items():
-            is_deleted_from = any(syntax.deletes_from(step.sql, table) for step in statement.steps)
-            if is_deleted_from and qualified not in declaration.pending:
-                yield (
-                    f"this statement deletes rows of {qualified}, but references.{declaration.name} lets all of those"
-                    " hold their files, so a draft that is leased with its file would stay for good; give `pending`"
-                    " the rows that `keep_if` does not keep"
-                )
 
 
 def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:

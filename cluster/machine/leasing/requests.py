@@ -21,6 +21,7 @@ from garbagetruck.cluster.machine.leasing import acquiring, admissions, comeback
 from garbagetruck.cluster.machine.records import RequestKey, RequestRecord, forms
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
+    ApproveSurvey,
     CancelErasure,
     ClientOperation,
     DeleteNamespace,
@@ -30,6 +31,7 @@ from garbagetruck.cluster.machine.records.operations import (
     Mutation,
     OpenSession,
     OperatorVerdict,
+    OverruleRival,
     PlaceHold,
     RemoveHold,
     RenamePlace,
@@ -69,6 +71,8 @@ PROTECTION_REMOVING_OPERATIONS = (
     SetNamespace,
     SetFleetBrake,
     TrustTables,
+    ApproveSurvey,
+    OverruleRival,
     RenamePlace,
     EndPlace,
     EraseResource,

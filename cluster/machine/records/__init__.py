@@ -121,7 +121,7 @@ from garbagetruck.cluster.machine.records.namespaces import (
     NamespaceLimits,
     Retiming,
 )
-from garbagetruck.cluster.machine.records.places import RecordedPlace
+from garbagetruck.cluster.machine.records.places import RecordedPlace, SurveyedPlace, SurveyKey
 from garbagetruck.cluster.machine.records.record import Entry, Record, Wire
 from garbagetruck.cluster.machine.records.requests import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.records.resources import (
@@ -254,6 +254,8 @@ __all__ = [
     "RecentKeep",
     "Record",
     "RecordedPlace",
+    "SurveyedPlace",
+    "SurveyKey",
     "Removed",
     "Renewal",
     "ReportResult",

@@ -381,6 +381,8 @@ class Features:
 
     inherited_grace = Since(14)
     """A new namespace begins with the minimum grace of the namespace `default`."""
+    shared_places = Since(14)
+    """Several declarations can be recorded for one place."""
 
 
 @lru_cache(maxsize=16)

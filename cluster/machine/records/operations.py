@@ -591,7 +591,7 @@ class PendingVerdict(Record, frozen=True):
 class RecordPlace(Entry, frozen=True):
     """Record that rows hold the files within `target`. This is idempotent and only protects, so any node may submit it.
 
-    It is refused if the target is recorded for another declaration.
+    Below feature level 14, it is refused if the target is recorded for another declaration.
     """
 
     target: str
@@ -626,6 +626,9 @@ class EndPlace(OnCluster, frozen=True):
     """Remove the record of a place, and keep what would be cleaned in or around it and no other place covers."""
 
     target: str
+    handler: str = ""
+    name: str = ""
+    """With these two, only that declaration ends. The place ends with its last declaration."""
 
 
 class OrphanDropped(Entry, frozen=True):
@@ -634,6 +637,70 @@ class OrphanDropped(Entry, frozen=True):
     namespace: str
     resource: str
     cleanup: CleanupSpec
+
+
+class SetSurveyKey(Entry, frozen=True):
+    """Set the secret of the cluster's surveys, unless there is one."""
+
+    key: bytes
+
+
+class NoteSurvey(Entry, frozen=True):
+    """Note a complete survey of a place. It is refused unless the survey has gone on from the last one."""
+
+    target: str
+    previous_serial: str
+    serial: str
+    missing: int
+    summary: bytes
+
+
+class NoteRival(Entry, frozen=True):
+    """Note that another cluster has marked a place as its own."""
+
+    target: str
+    rival: str
+
+
+class OverruleRival(OnCluster, frozen=True):
+    """Let the next survey take a place over from this rival."""
+
+    target: str
+    rival: str
+
+
+class ApproveSurvey(OnCluster, frozen=True):
+    """Approve what the survey that ended at `ended_ms` has found, with its number of values that name no file."""
+
+    target: str
+    ended_ms: int
+    missing: int
+
+
+class WithdrawOrphan(Entry, frozen=True):
+    """Forget an orphan that a survey has made, and that is still in its grace, because a later survey spares it."""
+
+    namespace: str
+    resource: str
+    generation: int
+    because: str
+
+
+class EndPostponement(Entry, frozen=True):
+    """Make a cleanup due at once that was postponed without a claim, because a survey has ruled on its files."""
+
+    namespace: str
+    resource: str
+    generation: int
+
+
+class NoteReturn(Entry, frozen=True):
+    """Tell the history that a deleted file was brought back."""
+
+    namespace: str
+    resource: str
+    cleanup: CleanupSpec
+    because: str
 
 
 # -- Erasures ----------------------------------------------------------------------------------------------------------
@@ -878,6 +945,8 @@ OfCluster = (
     | TrustTables
     | RenamePlace
     | EndPlace
+    | OverruleRival
+    | ApproveSurvey
 )
 """An operator's operations on the whole cluster, or on a namespace that may not exist yet."""
 
@@ -910,6 +979,12 @@ LeadersOperation = (
     | DiscardAbsent
     | NoteTables
     | OrphanDropped
+    | SetSurveyKey
+    | NoteSurvey
+    | NoteRival
+    | WithdrawOrphan
+    | EndPostponement
+    | NoteReturn
 )
 """The operations that only the leader proposes, without a request from a client."""
 

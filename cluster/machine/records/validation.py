@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine.records.namespaces import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
+    ApproveSurvey,
     BoundStories,
     CancelErasure,
     ClientOperation,
@@ -49,6 +50,7 @@ from garbagetruck.cluster.machine.records.operations import (
     OpenSession,
     OperatorVerdict,
     OrphanDropped,
+    OverruleRival,
     PauseCleanups,
     PlaceHold,
     RecordPlace,
@@ -250,7 +252,7 @@ def _check_mutation(operation: Mutation, _: Bounds) -> None:
         _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
     if isinstance(operation, PlaceHold):
         _check_range("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
-    if isinstance(operation, TrustTables | RenamePlace | EndPlace):
+    if isinstance(operation, TrustTables | RenamePlace | EndPlace | OverruleRival | ApproveSurvey):
         _check_text("target", operation.target, TARGET_BYTES_MAX)
     if isinstance(operation, RenamePlace):
         _check_text("handler", operation.handler, HANDLER_BYTES_MAX)

@@ -1,10 +1,11 @@
 """Decides what follows from the *places*, whose files are held by the rows of a database (I19).
 
-The state knows where rows decide, but not which files they hold. The leader asks the database: see
+The state knows where rows decide, but not which files they hold. The leader takes surveys: see
 `cleanup/references`.
 
 Files, from the top:
-- `dropped_rows` makes an orphan of a file whose row is gone.
+- `dropped_rows` makes an orphan of a file whose row is gone, and follows what later surveys find for it.
+- `surveys` notes the surveys of a place, and what operators say of them.
 - `places` records a place, and keeps its files when it ends.
 - `stopgaps` ends the stored pauses that protected a place before it was recorded.
 - `place_relations` relates targets to places.
@@ -15,7 +16,12 @@ A reader of such a file gets a resource that only protects: see `resources/prote
 """
 
 from garbagetruck.cluster.machine.references import place_relations, stopgaps
-from garbagetruck.cluster.machine.references.dropped_rows import orphan_dropped
+from garbagetruck.cluster.machine.references.dropped_rows import (
+    end_postponement,
+    note_return,
+    orphan_dropped,
+    withdraw_orphan,
+)
 from garbagetruck.cluster.machine.references.places import (
     end_place,
     finish_keep_after_claim,
@@ -26,6 +32,13 @@ from garbagetruck.cluster.machine.references.places import (
     trust_tables,
 )
 from garbagetruck.cluster.machine.references.queries import PlaceQueries
+from garbagetruck.cluster.machine.references.surveys import (
+    approve_survey,
+    note_rival,
+    note_survey,
+    overrule_rival,
+    set_survey_key,
+)
 
 __all__ = [
     # A node or an operator changes a place.
@@ -34,8 +47,16 @@ __all__ = [
     "end_place",
     "note_tables",
     "trust_tables",
-    # A row is dropped.
+    "overrule_rival",
+    "approve_survey",
+    # The leader has taken a survey.
+    "set_survey_key",
+    "note_survey",
+    "note_rival",
     "orphan_dropped",
+    "withdraw_orphan",
+    "end_postponement",
+    "note_return",
     # A cleanup finds a row, or its claim ends.
     "forget_referenced",
     "finish_keep_after_claim",

@@ -4,8 +4,9 @@ Invariants:
 - A record only protects: a leader that lacks the place's declaration cleans nothing there. Only an operator ends it.
 - When a place ends, no row can save its files any more. So every resource that would be cleaned there is kept,
   unless another recorded place covers it. One that is being erased gets a hold instead.
-- A declaration that is moved or renamed goes on with the tables that were noted, and with the wait for rebuilt ones.
 - A file that rows hold leaves no record behind, so the number of such files has no limit.
+
+Only logs of feature level 13 note and trust tables, or rename a place.
 """
 
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ from garbagetruck.cluster.machine.references import place_relations, stopgaps
 from garbagetruck.cluster.machine.state import State, transitions
 
 PLACES_MAX = 1_000
+DECLARATIONS_MAX = 100
 UNKNOWN_ACTOR = "an operator"
 """FORMAT: who is recorded as having kept the resources of a place that ended, if the operation names nobody."""
 
@@ -49,7 +51,12 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
         if len(state.places) >= PLACES_MAX:
             return build_quota_refusal("the cluster", "places_max", PLACES_MAX, "end a declaration of references")
         place = _build_place(state, operation)
-    if (place.handler, place.name) != (operation.handler, operation.name):
+    declaration = (operation.handler, operation.name)
+    if declaration not in place.declarations and state.features.shared_places:
+        if len(place.declarations) >= DECLARATIONS_MAX:
+            return build_quota_refusal("the place", "declarations_max", DECLARATIONS_MAX, "end one of them")
+        place = replace(place, others=(*place.others, declaration))
+    if declaration not in place.declarations:
         why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
@@ -72,7 +79,7 @@ def rename_place(state: State, operation: RenamePlace) -> Acknowledged | Refused
     """Record a place for another declaration, in one step, so that its files are never without protection."""
     place = state.places.get(operation.target)
     if place is None:
-        return _build_not_recorded_refusal(operation.target)
+        return build_not_recorded_refusal(operation.target)
     state.places.put(place.target, replace(place, handler=operation.handler, name=operation.name))
     targets.on_handler_used(state, operation.handler)
     return Acknowledged()
@@ -84,7 +91,7 @@ def note_tables(state: State, operation: NoteTables) -> Acknowledged | Refused:
         return refusal
     place = state.places.get(operation.target)
     if place is None:
-        return _build_not_recorded_refusal(operation.target)
+        return build_not_recorded_refusal(operation.target)
     is_rebuilt = place.tables not in ("", operation.tables)
     rebuilt_ms = max(1, state.clock_ms) if is_rebuilt else place.rebuilt_ms
     state.places.put(place.target, replace(place, tables=operation.tables, rebuilt_ms=rebuilt_ms))
@@ -95,7 +102,7 @@ def trust_tables(state: State, operation: TrustTables) -> Acknowledged | Refused
     """End the wait after a rebuild of a place's tables, because an operator says that they have all of their rows."""
     place = state.places.get(operation.target)
     if place is None:
-        return _build_not_recorded_refusal(operation.target)
+        return build_not_recorded_refusal(operation.target)
     if place.rebuilt_ms not in (0, operation.rebuilt_ms):
         why = f"the tables of {place.location} were created once more, so the wait goes on; check `status` again"
         return Refused(Reason.STORES_DIFFER, why, "rebuilt_ms")
@@ -103,7 +110,7 @@ def trust_tables(state: State, operation: TrustTables) -> Acknowledged | Refused
     return Acknowledged()
 
 
-def _build_not_recorded_refusal(target: str) -> Refused:
+def build_not_recorded_refusal(target: str) -> Refused:
     return Refused(Reason.STORES_DIFFER, f"{target!r} is not a recorded place; check `status` again", "target")
 
 
@@ -129,12 +136,20 @@ def forget_referenced(state: State, resource: Resource, because: str) -> None:
 
 
 def end_place(state: State, operation: EndPlace) -> PlaceEnded:
-    """Remove a place, and keep the resources that would be cleaned in or around it. Repeating this changes nothing.
+    """Remove a declaration. With the last one, keep the resources that would be cleaned in or around the place.
 
-    This scans all resources.
+    Repeating this changes nothing. This scans all resources.
     """
-    if state.places.discard(operation.target) is None:
+    place = state.places.get(operation.target)
+    if place is None:
         return PlaceEnded(0)
+    remaining = [each for each in place.declarations if each != (operation.handler, operation.name)]
+    if operation.handler and remaining:
+        (handler, name), *others = remaining
+        state.places.put(place.target, replace(place, handler=handler, name=name, others=tuple(others)))
+        return PlaceEnded(0)
+    state.places.discard(place.target)
+    state.surveys.discard(place.target)
     endangered = _list_endangered_resources(state, operation.target)
     for each in endangered:
         if each.erasure_id:

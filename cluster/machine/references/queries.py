@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from garbagetruck.cluster.machine.records import RecordedPlace
+from garbagetruck.cluster.machine.records import RecordedPlace, SurveyedPlace
 from garbagetruck.cluster.machine.state.reader import StateReader
 
 
@@ -24,3 +24,10 @@ class PlaceQueries(StateReader):
     def find_place_within(self, target: str) -> RecordedPlace | None:
         """Return a recorded place that is `target`, or lies within it."""
         return self._state.places.find_within(target)
+
+    def surveys_of(self, target: str) -> SurveyedPlace:
+        return self._state.surveys.get(target) or SurveyedPlace(target)
+
+    def survey_key(self) -> bytes:
+        """Return the secret of the cluster's surveys. It is empty until a leader has drawn it."""
+        return next((each.key for each in self._state.survey_keys.rows.values()), b"")

@@ -70,6 +70,8 @@ from garbagetruck.cluster.machine.records import (
     RowBatchProgress,
     Session,
     SessionStream,
+    SurveyedPlace,
+    SurveyKey,
     TimeNote,
     Tombstone,
     features,
@@ -305,6 +307,8 @@ class State:
         self.erasures = ErasureTable(digest, 137)
         self.ended_erasures = HistoryTable(digest, 138, EndedErasure, lambda each: each.id)
         self.recent_keeps = HistoryTable(digest, 139, RecentKeep, _resource_key)
+        self.survey_keys = Table(digest, 140, SurveyKey, lambda each: each.id)
+        self.surveys = Table(digest, 141, SurveyedPlace, lambda each: each.target)
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""

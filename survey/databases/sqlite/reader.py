@@ -52,6 +52,14 @@ class SqliteDatabase:
     def catch_up(self) -> None:
         """Do nothing, since a file cannot tell whether it is a copy."""
 
+    def identify(self) -> str:
+        """A restore usually puts another file in its place."""
+        self.check_schema()
+        return str(self._path.stat().st_ino)
+
+    def read_dropped_values(self, name: str) -> None:
+        del name
+
     def list_columns(self) -> list[Column]:
         found = self._run(lambda connection: list(catalog.list_columns(connection)))
         return [*(Column(self.title, "", table, name) for table, name in found), make_definitions_column(self.title)]

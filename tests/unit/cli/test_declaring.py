@@ -59,7 +59,7 @@ def load_as_a_node(text, folder, environment=frozendict()):
     }
     (folder / "n1.toml").write_text(tomlkit.dumps(node))
     handlers = load_settings(folder / "n1.toml", {"APP_DSN": POSTGRES, **environment}).settings.handlers
-    assert not check_places(handlers, look=False)
+    assert not check_places(handlers)
     return SimpleNamespace(**handlers)
 
 

@@ -29,7 +29,7 @@ class Rows:
 
     def read(self, columns):
         self.readings += 1
-        return [Text(each, SEPARATOR.join(map(encode, self.values[each]))) for each in columns]
+        return iter([Text(each, SEPARATOR.join(map(encode, self.values[each]))) for each in columns])
 
     def run_query(self, query):
         return map(encode, self.by_query)

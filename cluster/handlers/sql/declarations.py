@@ -1,6 +1,6 @@
 """Parses and validates the tables `[handlers.HANDLER.references.NAME]`, and describes them as stores.
 
-Invariants, for the declarations of one handler: no two places overlap, and no column is declared twice.
+Invariants, for the declarations of one handler: no two places overlap.
 
 This module performs no I/O. It does not check that a place lies in a store, or that a column exists.
 """
@@ -8,23 +8,21 @@ This module performs no I/O. It does not check that a place lies in a store, or 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import accumulate, combinations
+from itertools import combinations
 
 import msgspec
 
 from garbagetruck.base.object_stores import URL_CHOICES, advise_on_url, parse_object_url
-from garbagetruck.base.references import UNDO_WINDOW_MS, Column, Declaration
+from garbagetruck.base.references import UNDO_WINDOW_MS, Declaration
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.handlers import CONTROL, check_plain_name
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, serialize_store_options
-from garbagetruck.cluster.handlers.sql.parameters import SqlTextError, normalize_sql, read_sql
+from garbagetruck.survey.rules.columns import Column
 
 DECLARATIONS_MAX = 100
 COLUMNS_MAX = 100
 EXCEPTIONS_MAX = 100
-IDENTIFIER_BYTES_MAX = 63
-"""PostgreSQL's limit, at which it would cut a name short without an error."""
 UNDO_WINDOW_MS_MAX = 3_650 * DAY_MS
 ROWS_MAX_MAX = 1_000_000_000
 
@@ -39,9 +37,11 @@ class ReferenceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     """The configuration of one place whose files are held by rows. `Declaration` explains the fields."""
 
     place: str
-    columns: list[str]
-    pending: dict[str, str] = {}
-    prefix: str | None = None
+    columns: list[str] = []
+    query: str = ""
+    ignore: list[str] = []
+    unnamed: list[str] = []
+    irreversible: bool = False
     exceptions: list[str] = msgspec.field(default=[], name="except")
     undo_window: str | None = None
     rows_max: int | None = None
@@ -68,9 +68,11 @@ def describe_rows(declaration: Declaration) -> str:
     FORMAT: the cluster stores a digest of this text.
     """
     return serialize_store_options(
-        prefix=declaration.prefix,
         columns=sorted(declaration.columns),
-        pending={table: normalize_sql(condition) for table, condition in declaration.pending.items()},
+        query=declaration.query,
+        ignore=sorted(declaration.ignore),
+        unnamed=sorted(declaration.unnamed),
+        irreversible=declaration.irreversible,
         exceptions=sorted(declaration.exceptions),
     )
 
@@ -104,11 +106,6 @@ def _check_apart(earlier: Declaration, later: Declaration) -> None:
         problem = f"overlaps {earlier.place}, the place of references.{earlier.name}"
         remedy = "declare the outer place once, with the columns of both"
         raise HandlerSettingsError(later.handler, f"{option}.place", problem, remedy)
-    for column in later.columns:
-        if column in earlier.columns:
-            problem = f"has {column.label}, which references.{earlier.name} has too"
-            remedy = "a column names files of one place, so declare one place that contains all of its files"
-            raise HandlerSettingsError(later.handler, f"{option}.columns", problem, remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +119,8 @@ class _DeclarationParser:
         check_plain_name(self.handler, f"references.{self.name}", self.name)
         options = self._convert(table)
         place = self._parse_place(options.place)
-        prefix = self._parse_prefix(options.prefix, place)
+        if not (options.columns or options.query):
+            raise self._build_error("columns", "is missing", "name the columns; `garbagetruck scan` finds them")
         columns = self._parse_columns(options.columns)
         if options.rows_max is not None and not 0 <= options.rows_max <= ROWS_MAX_MAX:
             raise self._build_error("rows_max", "is out of bounds", f"write 0 to {ROWS_MAX_MAX}")
@@ -134,9 +132,11 @@ class _DeclarationParser:
             name=self.name,
             place=place,
             columns=columns,
-            prefix=prefix,
-            pending=self._parse_pending(options.pending, columns),
-            exceptions=self._parse_exceptions(options.exceptions, prefix),
+            query=options.query,
+            ignore=tuple(options.ignore),
+            unnamed=tuple(options.unnamed),
+            irreversible=options.irreversible,
+            exceptions=self._parse_exceptions(options.exceptions),
             undo_window_ms=self._parse_undo_window(options.undo_window),
             rows_max=options.rows_max,
             namespace=options.namespace,
@@ -164,35 +164,23 @@ class _DeclarationParser:
             raise self._build_error("place", f"does not begin with a {url.store.bucket_word}'s name", _PLACE_REMEDY)
         return written.removesuffix("/") + "/"
 
-    def _parse_prefix(self, written: str | None, place: str) -> str:
-        if written is None:
-            url = parse_object_url(place)
-            return url.key if url else place
-        prefix = written.removesuffix("/") + "/" if written else ""
-        is_tail = prefix == place or place.endswith("/" + prefix.removeprefix("/"))
-        if not is_tail or prefix == "/":
-            last = place.split("/")[-2]
-            remedy = f'write how the values begin, such as "{last}/", or "" if they are relative to the place'
-            raise self._build_error("prefix", f"is not a tail of the place {place}", remedy)
-        return prefix
-
-    def _parse_columns(self, written: list[str]) -> tuple[Column, ...]:
-        if not 1 <= len(written) <= COLUMNS_MAX:
-            raise self._build_error("columns", f"has {len(written)} entries", f"write 1 to {COLUMNS_MAX}")
+    def _parse_columns(self, written: list[str]) -> tuple[str, ...]:
+        if len(written) > COLUMNS_MAX:
+            raise self._build_error("columns", f"has {len(written)} entries", f"write at most {COLUMNS_MAX}")
         columns: list[Column] = []
         for each in written:
             match self._split_name("columns", each):
                 case [table, name]:
-                    column = Column("", table, name)
+                    column = Column("", "", table, name)
                 case [schema, table, name]:
-                    column = Column(schema, table, name)
+                    column = Column("", schema, table, name)
                 case _:
                     remedy = "write TABLE.COLUMN or SCHEMA.TABLE.COLUMN"
                     raise self._build_error("columns", f"has {each!r}, which is not a column of a table", remedy)
             if any(column.label == other.label for other in columns):
                 raise self._build_error("columns", f"has {column.label} twice", "remove one")
             columns.append(column)
-        return tuple(columns)
+        return tuple(each.label for each in columns)
 
     def _split_name(self, option: str, written: str) -> list[str]:
         """Return the parts of a dotted name. Their case is kept, with or without quotes."""
@@ -200,47 +188,14 @@ class _DeclarationParser:
             remedy = 'join names with dots, and put one that has a dot or a space in double quotes: "my photos".key'
             raise self._build_error(option, f"has {written!r}, which is not a name", remedy)
         parts = re.findall(_IDENTIFIER, written)
-        names = [each[1:-1].replace('""', '"') if each.startswith('"') else each for each in parts]
-        if any(len(each.encode()) > IDENTIFIER_BYTES_MAX for each in names):
-            problem = f"has {written!r}, a part of which is longer than {IDENTIFIER_BYTES_MAX} bytes"
-            raise self._build_error(option, problem, "write the name as PostgreSQL has shortened it")
-        return names
+        return [each[1:-1].replace('""', '"') if each.startswith('"') else each for each in parts]
 
-    def _parse_pending(self, written: Mapping[str, str], columns: tuple[Column, ...]) -> dict[str, str]:
-        tables = sorted({each.qualified_table for each in columns})
-        pending: dict[str, str] = {}
-        for key, condition in written.items():
-            table = ".".join(self._split_name("pending", key))
-            if table not in tables:
-                problem = f"names the table {table}, which has no column in `columns`"
-                raise self._build_error("pending", problem, f"name one of {', '.join(tables)}")
-            if table in pending:
-                raise self._build_error("pending", f"names the table {table} twice", "join the conditions with OR")
-            pending[table] = self._parse_condition(f"pending.{key}", condition)
-        return pending
-
-    def _parse_condition(self, option: str, written: str) -> str:
-        """Return a condition that means the same wherever it is put in parentheses."""
-        remedy = "write one condition on the table's columns, such as state = 'pending'"
-        try:
-            sql = read_sql(f"SELECT ({written}\n)")
-        except SqlTextError as error:
-            raise self._build_error(option, error.problem, remedy) from error
-        code = sql.code.partition("(")[2].rpartition(")")[0]
-        depths = [0, *accumulate((each == "(") - (each == ")") for each in code)]
-        if not code.strip() or min(depths) < 0 or depths[-1] != 0:
-            raise self._build_error(option, "is empty, or its parentheses do not match", remedy)
-        if sql.names:
-            raise self._build_error(option, f"uses :{sql.names[0]}, but there are no parameters", remedy)
-        may_end_in_comment = "--" in written
-        return written.strip() + "\n" if may_end_in_comment else written.strip()
-
-    def _parse_exceptions(self, written: list[str], prefix: str) -> tuple[str, ...]:
+    def _parse_exceptions(self, written: list[str]) -> tuple[str, ...]:
         if len(written) > EXCEPTIONS_MAX:
             raise self._build_error("except", f"has {len(written)} entries", f"write at most {EXCEPTIONS_MAX}")
         remedy = 'write how the values begin whose files are never deleted, such as "defaults/"'
         for each in written:
-            if prefix.startswith(each):
+            if not each:
                 raise self._build_error("except", f"has {each!r}, which covers the whole place", remedy)
             if CONTROL.search(each) or "*" in each or ".." in each.split("/"):
                 raise self._build_error("except", f"has {each!r}, which is not a plain prefix", remedy)

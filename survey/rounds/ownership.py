@@ -1,0 +1,61 @@
+"""The *mark*, by which a cluster tells others that a place is its own.
+
+A staging cluster may have a copy of the database, and the same bucket. Its rows are not those that need the files.
+
+FORMAT: the mark is stored as JSON, so fields may only be added, with defaults.
+"""
+
+import hmac
+
+import msgspec
+
+from garbagetruck.survey.places.interface import PlaceStore
+from garbagetruck.survey.rounds.orders import Owner
+
+CLUSTER_ID_CHARACTERS_MAX = 64
+UNREADABLE = "a cluster whose mark cannot be read"
+
+
+class RivalError(Exception):
+    """Another cluster has marked the place, or one in or around it. The only argument describes that cluster."""
+
+
+class _Mark(msgspec.Struct, frozen=True):
+    founding: str
+    cluster_id: str
+    incarnation: int
+
+
+def require_no_rival(store: PlaceStore, owner: Owner) -> None:
+    """Raise `RivalError` if a mark is another cluster's, and no operator has overruled that."""
+    for mark in store.read_marks().values():
+        if (rival := _describe_rival(mark, owner)) and rival != owner.overruled:
+            raise RivalError(rival)
+
+
+def mark_place(store: PlaceStore, owner: Owner) -> None:
+    """Leave the owner's mark in the place, and remove those of an overruled rival. Raise `RivalError`."""
+    require_no_rival(store, owner)
+    marks = store.read_marks()
+    for folder, mark in marks.items():
+        if folder and owner.overruled and _describe_rival(mark, owner) == owner.overruled:
+            store.delete_mark(folder)
+    own = msgspec.json.encode(_Mark(_identify_founding(owner), owner.cluster_id, owner.incarnation))
+    if marks.get("") != own:
+        store.write_mark(own)
+
+
+def _identify_founding(owner: Owner) -> str:
+    return hmac.digest(owner.key, b"founding", "sha256").hex()[:16]
+
+
+def _describe_rival(stored: bytes, owner: Owner) -> str:
+    try:
+        mark = msgspec.json.decode(stored, type=_Mark)
+    except ValueError:
+        return UNREADABLE
+    if mark.founding != _identify_founding(owner):
+        return f"the cluster {mark.cluster_id[:CLUSTER_ID_CHARACTERS_MAX]!a} (founding {mark.founding[:16]!a})"
+    return (
+        f"a later restore of this cluster (number {mark.incarnation})" if mark.incarnation > owner.incarnation else ""
+    )
