@@ -32,7 +32,7 @@ class Database(Protocol):
         """Return a text that changes if this becomes another database, or is recovered to an earlier point."""
 
     def read_dropped_values(self, name: str) -> list[bytes] | None:
-        """Return what the triggers of version 0.8 have noted for a declaration. Return None if it has no triggers."""
+        """Return what the triggers of version 0.8 have noted for a declaration. Return None if there are none."""
 
     def list_columns(self) -> list[Column]:
         """Return every column that can hold text, in every table and schema, also those that the role may not read.

@@ -19,6 +19,7 @@ from garbagetruck.survey.databases.mysql.connection import (
     quote,
 )
 from garbagetruck.survey.databases.mysql.definitions import fetch_definitions
+from garbagetruck.survey.databases.mysql.identity import read_identity
 from garbagetruck.survey.databases.mysql.replicas import wait_for_replica
 from garbagetruck.survey.databases.mysql.rights import require_whole_database
 from garbagetruck.survey.databases.mysql.tables import JOINED_BYTES_MAX, TableReader
@@ -58,6 +59,12 @@ class MysqlDatabase:
 
     def catch_up(self) -> None:
         wait_for_replica(self._connection)
+
+    def identify(self) -> str:
+        return read_identity(self._connection)
+
+    def read_dropped_values(self, name: str) -> None:
+        del name
 
     def list_columns(self) -> list[Column]:
         columns = []

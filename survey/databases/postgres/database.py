@@ -14,12 +14,14 @@ from garbagetruck.survey.databases.postgres import catalog
 from garbagetruck.survey.databases.postgres.background import Background, Outlet
 from garbagetruck.survey.databases.postgres.catalog import Table
 from garbagetruck.survey.databases.postgres.definitions import read_definitions
+from garbagetruck.survey.databases.postgres.identity import read_identity
 from garbagetruck.survey.databases.postgres.large_objects import LargeObjects
 from garbagetruck.survey.databases.postgres.query import QUERY_REMEDY, run_query
 from garbagetruck.survey.databases.postgres.replica import check_subscriptions, wait_for_replay
 from garbagetruck.survey.databases.postgres.rights import check_rights
 from garbagetruck.survey.databases.postgres.server import Server, retry_conflicts
 from garbagetruck.survey.databases.postgres.tables import SMALL_TABLES_MAX, TableChangedError, TableReader, glance
+from garbagetruck.survey.databases.postgres.triggers import read_dropped_values
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import Column, Text
 
@@ -55,6 +57,14 @@ class PostgresDatabase:
         with self._server.explain_errors("the state of replication", "name the primary in the address"):
             self._background.run(partial(wait_for_replay, self._server))
             self._background.run(partial(check_subscriptions, self._server))
+
+    def identify(self) -> str:
+        with self._server.explain_errors("the control file"):
+            return self._background.run(partial(read_identity, self._server))
+
+    def read_dropped_values(self, name: str) -> list[bytes] | None:
+        with self._server.explain_errors("garbagetruck.dropped"):
+            return self._background.run(partial(retry_conflicts, partial(read_dropped_values, self._server, name)))
 
     def list_columns(self) -> list[Column]:
         with self._server.explain_errors("the catalog"):

@@ -183,3 +183,19 @@ def test_replica_counts_only_when_it_has_caught_up(kind, monkeypatch):
         if kind == "mariadb":
             with failing(Failure.SETTINGS, "SSL is required"):
                 open_database(f"{dsn}?ssl-mode=REQUIRED")
+
+
+def test_identity_changes_with_a_restored_dump_and_not_with_rows_or_new_tables(mysql):
+    def identify():
+        with opened(mysql.dsn) as database:
+            first = database.identify()
+            assert list(database.run_query("SELECT a FROM t"))
+            assert database.identify() == first
+            assert database.read_dropped_values("media") is None
+            return first
+
+    mysql.run(FILL)
+    before = identify()
+    mysql.run("INSERT INTO t (a) VALUES ('b.jpg')", "CREATE TABLE later (a TEXT)", "FLUSH TABLES")
+    assert identify() == before
+    until(lambda: mysql.run("DROP TABLE IF EXISTS t, later", FILL) is not None and identify() != before)
