@@ -25,7 +25,8 @@ export type EventType =
   | "leader_changed" | "member_changed" | "cluster_restored" | "digests_differ" | "entry_skipped" | "fleet_brake_set"
   | "fleet_brake_engaged" | "fleet_brake_released" | "breaker_opened" | "breaker_closed" | "stories_bounded"
   | "grace_ended" | "cleanup_step_done" | "namespace_deleted" | "limits_set" | "holder_refused"
-  | "erasure_requested" | "erasure_cancelled" | "grace_restored" | "unknown";
+  | "erasure_requested" | "erasure_cancelled" | "grace_restored" | "file_brought_back" | "place_approved"
+  | "place_taken_over" | "unknown";
 
 export interface LeaseRecord {
   id: string;

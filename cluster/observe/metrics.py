@@ -22,7 +22,6 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, GCCollector, Hi
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -32,6 +31,7 @@ from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import EventType, MemberRole
 from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.cluster.observe.event_log import log_restored_graces
+from garbagetruck.cluster.observe.place_metrics import collect_place_metrics
 from garbagetruck.cluster.raft.log import LogStatus
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
@@ -286,40 +286,6 @@ def _collect_handler_metrics(status: NodeStatus) -> Iterable[Metric]:
     for each in worker_handlers:
         discarding.add_metric((each.name,), each.name in status.discarding_handlers)
     yield discarding
-
-
-def _collect_place_metrics(status: NodeStatus) -> Iterable[Metric]:
-    labels = "handler", "place"
-    on_leader = status.places if status.role is NodeRole.LEADER else ()
-    for name, field, documentation in (
-        ("blocked", "is_blocked", "whether cleanups wait there for a reason that `status` gives"),
-        ("awaits_approval", "awaits_approval", "whether files there wait for `handler approve`"),
-    ):
-        gauge = GaugeMetricFamily(
-            f"garbagetruck_place_{name}", f"On the leader, by handler and place: {documentation}.", labels=labels
-        )
-        for key, value in _read_by_declaration(on_leader, field).items():
-            gauge.add_metric(key, value)
-        yield gauge
-    for name, documentation in (
-        ("files_held", "Due cleanups that this node ended because rows hold their files"),
-        ("files_handed_over", "Files of dropped rows that this node made orphans"),
-    ):
-        counter = CounterMetricFamily(
-            f"garbagetruck_place_{name}", f"{documentation}, by handler and place.", labels=labels
-        )
-        for key, value in _read_by_declaration(status.places, name).items():
-            counter.add_metric(key, value)
-        yield counter
-
-
-def _read_by_declaration(places: Iterable[PlaceFacts], field: str) -> dict[tuple[str, str], int]:
-    """Return a field by (handler, name). A declaration whose place was changed has two places, but one series."""
-    values: dict[tuple[str, str], int] = {}
-    for each in places:
-        key = each.handler, each.name
-        values[key] = max(values.get(key, 0), getattr(each, field))
-    return values
 
 
 def _collect_outcome_metrics(machine: Machine) -> Iterable[Metric]:
@@ -801,7 +767,7 @@ class NodeMetrics(Collector):
             ),
             "keeps": _collect_keep_metrics(machine),
             "cleanups": registries["cleanups"].collect(),
-            "handlers": chain(_collect_handler_metrics(status), _collect_place_metrics(status)),
+            "handlers": chain(_collect_handler_metrics(status), collect_place_metrics(status)),
             "space": _collect_disk_space_metrics(status),
             "node": chain(
                 _collect_node_metrics(status),

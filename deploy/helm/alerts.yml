@@ -176,8 +176,8 @@ groups:
         annotations:
           summary: "{{ $labels.job }} deletes nothing in the place {{ $labels.place }} of {{ $labels.handler }}"
           description: >-
-            Its files are safe for now. `garbagetruck status` says why, and what to do. If its tables were created
-            again, put any missing rows back before the wait ends (docs/operations/stuck-cleanups.md).
+            Its files are safe, but its garbage stays, and deleted files may not come back. `garbagetruck status` says
+            why, and what to do (docs/operations/stuck-cleanups.md).
       # The rows may have been deleted by mistake, and are easiest to put back soon. So this rule waits only briefly.
       - alert: GarbageTruckApprovalNeeded
         expr: max by (job, handler, place) (garbagetruck_place_values_awaiting_approval) > 0
@@ -185,11 +185,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $value }} values were dropped from the rows of {{ $labels.place }} of {{ $labels.handler }} in
-            {{ $labels.job }}, and wait for an operator
+            {{ $value }} files or values of the place {{ $labels.place }} of {{ $labels.handler }} in {{ $labels.job }}
+            wait for an approval
           description: >-
-            Their files stay. If the rows were deleted by mistake, put them back. Otherwise run
-            `garbagetruck handler approve` (docs/operations/stuck-cleanups.md).
+            Many files have lost their rows, many rows lack their files, or a deleted file is wanted back.
+            `garbagetruck handler approve` shows which before it asks. If rows were deleted by mistake, put them back
+            instead (docs/operations/stuck-cleanups.md).
       - alert: GarbageTruckFleetNotHeard
         expr: max by (job) (garbagetruck_holders_cut_off) > 0
         for: 5m

@@ -11,7 +11,7 @@ from garbagetruck.base.printing import format_bytes
 
 MAY_HAVE_REMOVED = ("deleted", "unreported")
 """The cleanup outcomes that may have removed data. For these, a missing size means "unknown" instead of zero."""
-CAUSES_OF_ROWS = {"referenced": "referenced by rows", "dropped": "dropped by its row"}
+CAUSES_OF_ROWS = {"referenced": "referenced by rows", "dropped": "needed by no row"}
 LIMITED_BY_GRANT = "Resources that your grant does not cover were left out."
 
 

@@ -75,6 +75,14 @@ class Standing(IntEnum):
         return self in (Standing.UNCONFIRMED, Standing.WAITING, Standing.EXCESS, Standing.DUE)
 
 
+GROUPS = frozendict(
+    held=(*(each for each in Standing if each.is_held), Standing.LEASED, Standing.KEPT),
+    waiting=(Standing.WAITING, Standing.EXCESS, Standing.DUE),
+    never_named=(Standing.NEVER_NAMED, Standing.UNCONFIRMED),
+)
+"""How the files that lie in a place are counted for people. Each is in one group."""
+
+
 class Amount(NamedTuple):
     files: int = 0
     size_bytes: int = 0
@@ -110,6 +118,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The columns that mention most files."""
     obstacle: str = ""
     """Why nothing is deleted although the survey is complete, with the remedy."""
+
+    @property
+    def took_ms(self) -> int:
+        return self.ended_ms - self.began_ms
 
     def add_up(self, *standings: Standing) -> Amount:
         amounts = [self.amounts.get(each, Amount()) for each in standings]
@@ -181,7 +193,7 @@ class PlaceFacts:
     @property
     def is_blocked(self) -> bool:
         """True if this node would clean nothing in the place."""
-        return bool(self.problem) or not (self.is_declared and self.is_recorded)
+        return bool(self.problem) or self.summary is None or not (self.is_declared and self.is_recorded)
 
     @property
     def awaits_approval(self) -> bool:

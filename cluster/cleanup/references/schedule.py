@@ -10,6 +10,7 @@ TIME_SHARE = 10
 FRESH_MS_MIN = 10 * MS_PER_S
 FRESH_MS_MAX = 5 * MINUTE_MS
 RETRY_MS_MIN = 2 * MS_PER_S
+LATE_MS_MIN = 10 * MINUTE_MS
 
 
 def find_interval_ms(undo_window_ms: int, took_ms: int) -> int:
@@ -17,6 +18,12 @@ def find_interval_ms(undo_window_ms: int, took_ms: int) -> int:
     if took_ms * TIME_SHARE > INTERVAL_MS_MAX:
         return took_ms * TIME_SHARE
     return min(max(undo_window_ms // SURVEYS_PER_WINDOW_MIN, INTERVAL_MS_MIN), INTERVAL_MS_MAX)
+
+
+def is_late(age_ms: int, undo_window_ms: int, took_ms: int) -> bool:
+    """Return True if the last complete survey is so old that the next one should have ended long ago."""
+    interval_ms = find_interval_ms(undo_window_ms, took_ms)
+    return age_ms > interval_ms + max(interval_ms, LATE_MS_MIN)
 
 
 def find_early_interval_ms(wanted_ms: int, took_ms: int) -> int:

@@ -13,9 +13,9 @@ from typing import override
 
 import structlog
 
-from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.references import Holding, PlaceFacts, Summary
 from garbagetruck.cluster.cleanup.ledger import Ledger
-from garbagetruck.cluster.cleanup.references import naming
+from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_in_child
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
@@ -36,6 +36,7 @@ LOOK_EVERY_S = 0.25
 """How often a node looks, in its own memory, whether it has something to do for a place."""
 TRACE_EVERY_S = 2.0
 SURVEYS_AT_ONCE_MAX = 4
+LATE = "its next survey is long overdue; check the leader's log, and whether the store or the database is slow"
 
 _log = structlog.get_logger(__name__)
 
@@ -187,7 +188,15 @@ class NodeReferences(ApplyListener):
         options = plan.policy if (plan := self.places.plans.get(place.target)) else place.declaration
         if options is None:
             return facts
-        return replace(facts, undo_window_ms=options.undo_window_ms, namespace=options.namespace)
+        problem = facts.problem or self._describe_lateness(summary, options.undo_window_ms)
+        return replace(facts, problem=problem, undo_window_ms=options.undo_window_ms, namespace=options.namespace)
+
+    def _describe_lateness(self, summary: Summary | None, undo_window_ms: int) -> str:
+        """Surveys can stop without an error, as when each leader falls before it has finished one."""
+        if summary is None:
+            return ""
+        age_ms = self._ledger.clock_ms() - summary.ended_ms
+        return LATE if schedule.is_late(age_ms, undo_window_ms, summary.took_ms) else ""
 
     # -- In the background ------------------------------------------------------------------------------------------
 

@@ -56,6 +56,9 @@ class EventType(StrEnum):
     ERASURE_REQUESTED = "erasure_requested"
     ERASURE_CANCELLED = "erasure_cancelled"
     GRACE_RESTORED = "grace_restored"
+    FILE_BROUGHT_BACK = "file_brought_back"
+    PLACE_APPROVED = "place_approved"
+    PLACE_TAKEN_OVER = "place_taken_over"
 
 
 class Event(Record, frozen=True):

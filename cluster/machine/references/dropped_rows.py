@@ -84,6 +84,8 @@ def _build_changed_refusal(resource: Resource) -> Refused:
 
 def note_return(state: State, operation: NoteReturn) -> Acknowledged:
     _record_kept(state, operation, Cause.REFERENCED, operation.because)
+    detail = sentences.from_operation(operation.because)
+    state.emit(EventType.FILE_BROUGHT_BACK, operation.namespace, operation.resource, detail=detail)
     return Acknowledged()
 
 

@@ -9,7 +9,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.records import SurveyedPlace, SurveyKey
+from garbagetruck.cluster.machine.records import EventType, SurveyedPlace, SurveyKey, sentences
 from garbagetruck.cluster.machine.records.operations import (
     ApproveSurvey,
     NoteRival,
@@ -56,6 +56,7 @@ def overrule_rival(state: State, operation: OverruleRival) -> Acknowledged | Ref
         return _build_changed_refusal(operation.target)
     if known.rival:
         state.surveys.put(known.target, replace(known, rival="", overruled=operation.rival))
+        _emit(state, EventType.PLACE_TAKEN_OVER, operation)
     return Acknowledged()
 
 
@@ -66,7 +67,13 @@ def approve_survey(state: State, operation: ApproveSurvey) -> Acknowledged | Ref
     if operation.ended_ms > known.approved_ms:
         approved = replace(known, approved_ms=operation.ended_ms, missing_approved=operation.missing)
         state.surveys.put(known.target, approved)
+        _emit(state, EventType.PLACE_APPROVED, operation)
     return Acknowledged()
+
+
+def _emit(state: State, kind: EventType, operation: OverruleRival | ApproveSurvey) -> None:
+    location = state.places.rows[operation.target].location
+    state.emit(kind, holder=operation.actor, detail=sentences.from_operation(location))
 
 
 def _find(state: State, target: str) -> SurveyedPlace | None:

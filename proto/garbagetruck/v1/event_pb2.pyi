@@ -132,6 +132,12 @@ class _EventTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventType.V
     """An operator (`holder`) cancelled an erasure; `detail` has the reason."""
     EVENT_TYPE_GRACE_RESTORED: _EventType.ValueType  # 90
     """A new lease of `holder` cancelled an operator's `cleanup now`, so the resource has its grace again."""
+    EVENT_TYPE_FILE_BROUGHT_BACK: _EventType.ValueType  # 91
+    """A file that a survey had deleted is back in its place; `detail` names the column that refers to it again."""
+    EVENT_TYPE_PLACE_APPROVED: _EventType.ValueType  # 92
+    """An operator (`holder`) approved what a survey has found; `detail` has the place."""
+    EVENT_TYPE_PLACE_TAKEN_OVER: _EventType.ValueType  # 93
+    """An operator (`holder`) took a place from another cluster; `detail` has the place."""
 
 class EventType(_EventType, metaclass=_EventTypeEnumTypeWrapper):
     """The type of an event. Later versions may add types; skip unknown ones."""
@@ -242,6 +248,12 @@ EVENT_TYPE_ERASURE_CANCELLED: EventType.ValueType  # 89
 """An operator (`holder`) cancelled an erasure; `detail` has the reason."""
 EVENT_TYPE_GRACE_RESTORED: EventType.ValueType  # 90
 """A new lease of `holder` cancelled an operator's `cleanup now`, so the resource has its grace again."""
+EVENT_TYPE_FILE_BROUGHT_BACK: EventType.ValueType  # 91
+"""A file that a survey had deleted is back in its place; `detail` names the column that refers to it again."""
+EVENT_TYPE_PLACE_APPROVED: EventType.ValueType  # 92
+"""An operator (`holder`) approved what a survey has found; `detail` has the place."""
+EVENT_TYPE_PLACE_TAKEN_OVER: EventType.ValueType  # 93
+"""An operator (`holder`) took a place from another cluster; `detail` has the place."""
 Global___EventType: _TypeAlias = EventType  # noqa: Y015
 
 class _CleanupOutcome:
