@@ -9,7 +9,6 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
 from garbagetruck.client.connection.connection import Reply, parse_batch_item_errors
 from garbagetruck.client.errors import FieldViolation, GarbageTruckError, InvalidArgument, invalid
@@ -32,8 +31,8 @@ from garbagetruck.client.records.overview import (
     Identity,
     Limits,
     Namespace,
-    PlaceApproval,
 )
+from garbagetruck.client.records.places import PlaceApproval, PlacePreview
 from garbagetruck.client.records.story import Story
 from garbagetruck.client.records.translate import (
     cleanup_outcome_to_proto,
@@ -857,7 +856,11 @@ class Cleanups(Service):
         )
 
     async def accept_stores(
-        self, *handlers: str, end_places: Sequence[str] = (), timeout: float | None = None
+        self,
+        *handlers: str,
+        end_places: Sequence[str] = (),
+        take_over: Mapping[str, str] | None = None,
+        timeout: float | None = None,
     ) -> tuple[AcceptedStores, ...]:
         """Confirm that the data of these handlers has moved to the stores that are now configured for them.
 
@@ -865,8 +868,10 @@ class Cleanups(Service):
 
         Args:
             *handlers: The handlers' names.
-            end_places: The targets of the places that may be ended or renamed, which `Truck.handlers` shows as
+            end_places: The targets of the places whose declarations may be ended, which `Truck.handlers` shows as
                 `removed`.
+            take_over: The `rival` that `Truck.handlers` shows, by the target of each place that this cluster is to
+                take over. That happens only if the call accepts nothing else.
             timeout: The timeout in seconds, retries included. None uses the client's default.
 
         Returns:
@@ -882,6 +887,7 @@ class Cleanups(Service):
             cleanup_pb2.AcceptStoresRequest,
             handlers=handlers,
             end_places=end_places,
+            take_over=dict(take_over or {}),
         )
         return records_from_messages(AcceptedStores, answer.message.handlers)
 
@@ -896,11 +902,12 @@ class Cleanups(Service):
             timeout: The timeout in seconds, retries included. None uses the client's default.
 
         Returns:
-            Without `shown`, what waits. With it, the `values` and `rebuilt_ms` that this call has approved.
+            Without `shown`, what waits. With it, the `values`, `returning` and `missing` that this call has approved.
         """
         send = self._caller.read if shown is None else self._caller.mutate
         approvals = [
-            cleanup_pb2.Approval(name=each.name, token=each.token, rebuilt_ms=each.rebuilt_ms) for each in shown or ()
+            cleanup_pb2.Approval(name=each.name, token=each.token, returning=each.returning, missing=each.missing)
+            for each in shown or ()
         ]
         answer = await send(
             lambda stubs: stubs.cleanup.Approve,

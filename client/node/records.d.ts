@@ -163,8 +163,8 @@ export interface Erasure {
   resource: string;
   /** `erase` resolves only with "erased". The others occur in the `erasure` of its errors. */
   state: "waiting" | "erased" | "cancelled" | "not_found" | "unknown";
-  /** What it deletes, in its handler's canonical form, and as a path or URL if it has one. */
-  targets: { target: string; location: string }[];
+  /** What it deletes: in canonical form, as a path or URL if it has one, and what a database still says of it. */
+  targets: { target: string; location: string; mention: string }[];
   /** Who asked for it first, and why. */
   actor: string;
   reason: string;
@@ -182,22 +182,24 @@ export interface FileRows {
   name: string;
   /** What holds the file and what becomes of it, for people. */
   description: string;
-  /** Why the database could not be asked. The fields after `isFolder` then say nothing. */
+  /** Why no survey can be read. The fields after `isFolder` then say nothing. */
   problem: string;
   isFolder: boolean;
-  /** A cleanup would not delete the file now. */
+  /** The database or the declaration needs the file. */
   isHeld: boolean;
-  /** The columns in which a row refers to it, such as "photos.key", and those in which a pending row names it. */
+  /** A column in which a row names it, such as "photos.key", or "query". */
   columns: string[];
-  pendingColumns: string[];
-  /** How much longer a deleted or changed row holds it. Null if there is no such row. */
+  /** In how long it is expected to become an orphan. Null unless it has lost its row. */
   undoLeftMs: number | null;
   undoUntilWallMs: WallTime;
   awaitsApproval: boolean;
   /** The option `except` covers it, so it is never deleted. */
   isExcepted: boolean;
-  /** Its deletion was decided within about a day, so no row can refer to it. */
-  hasTombstone: boolean;
+  /** Such as "named", "mentioned", "waiting" or "never_named". Empty if the last survey has not seen it. */
+  standing: string;
+  /** The column that mentions it. */
+  mentionedIn: string;
+  surveyedWallMs: WallTime;
 }
 
 export interface Story {
@@ -219,7 +221,7 @@ export interface Story {
   /** The cluster remembers that a resource of this name was kept. */
   kept: boolean;
   keptWallMs: WallTime;
-  /** What the database says of each of its targets that is in or around a place whose files rows hold. */
+  /** What the last survey says of each of its targets that is in or around a place whose files rows hold. */
   rows: FileRows[];
   /** When the cluster answered. */
   clockMs: ClusterTime;

@@ -23,7 +23,7 @@ class ErasureState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ErasureTarget:
-    """One thing that an erasure deletes. Only a dry run sets the fields after `location`."""
+    """One thing that an erasure deletes. Only a dry run sets the fields from `is_kept` to `is_folder`."""
 
     target: str
     """The target in its canonical form."""
@@ -40,6 +40,8 @@ class ErasureTarget:
     """True if there may be more copies or versions than were counted."""
     is_folder: bool = False
     """True if it is a folder or a prefix, which is erased with everything in it."""
+    mention: str = ""
+    """What else refers to it in the database of its place, as a clause for people. That does not stop the erasure."""
 
 
 @dataclass(frozen=True, slots=True)

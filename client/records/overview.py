@@ -11,6 +11,7 @@ from garbagetruck.base.quorum import Quorum
 from garbagetruck.base.reasons import WarningDetail
 from garbagetruck.base.space import Space
 from garbagetruck.client.records.leases import CleanupOutcome
+from garbagetruck.client.records.places import EndedPlace, HandlerPlace
 
 
 class NodeRole(StrEnum):
@@ -503,6 +504,8 @@ class ClusterStatus:
 
     It is empty if the caller's grant covers only a part of the cluster.
     """
+    places: tuple[HandlerPlace, ...] = ()
+    """The declarations of places, as far as the caller's grant covers their namespaces."""
 
 
 class MemberRole(StrEnum):
@@ -600,17 +603,6 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class EndedPlace:
-    """A place whose files are no longer held by rows."""
-
-    name: str
-    """The name of the place's former declaration."""
-    location: str
-    kept: int
-    """The number of resources that were tracked in or around the place, and are now permanent."""
-
-
-@dataclass(frozen=True, slots=True)
 class AcceptedStores:
     """The result of `Cleanups.accept_stores` for one handler."""
 
@@ -626,59 +618,9 @@ class AcceptedStores:
     What was permanent in such a location is not recorded as permanent in the new ones.
     """
     ended: tuple[EndedPlace, ...] = ()
-    """The places that the call has ended."""
-    renamed: tuple[str, ...] = ()
-    """The former names of the declarations whose places the call has renamed."""
-
-
-@dataclass(frozen=True, slots=True)
-class HandlerPlace:
-    """A folder, or a prefix in a bucket, whose files are held by the rows of a database."""
-
-    name: str
-    """The name of the place's declaration."""
-    location: str
-    """The place's path or URL."""
-    target: str
-    """The place's target, or "" if it matches no single store."""
-    blocked_because: str
-    """The reason why nothing is deleted in the place, or "" if its cleanups go on."""
-    entries: int
-    """The number of entries of dropped values that hold a file, or wait to become an orphan."""
-    awaiting_approval: int
-    """The number of dropped values that wait for `Cleanups.approve`."""
-    rebuilt_wait_ms: int
-    """How much longer nothing is deleted because the place's tables were created again."""
-    removed: bool
-    """True if no node declares the place any more, so that `Cleanups.accept_stores` would end it."""
-    resources: int
-    """If `removed`: the number of resources that ending it keeps: those in or around it that no other place covers."""
-    renamed_to: str
-    """If `removed`: the declaration that all nodes have for the place now, or "". The place is then only renamed."""
-
-
-@dataclass(frozen=True, slots=True)
-class PlaceApproval:
-    """What waits for an operator's approval in one place, or what `Cleanups.approve` has approved there."""
-
-    name: str
-    """The name of the place's declaration."""
-    location: str
-    undo_window_ms: int
-    """How long a dropped value holds its file. An approval does not shorten that time."""
-    values: int
-    """The number of values that rows have dropped beyond `rows_max`."""
-    rows_max: int
-    first_wall_ms: int
-    """When the first of the values was dropped, by the database's clock, or 0 if there is none."""
-    last_wall_ms: int
-    examples: tuple[str, ...]
-    token: str
-    """Identifies exactly these values' entries."""
-    rebuilt_ms: int
-    """The cluster time at which the tables were found to be created again, or 0 if nothing waits for that reason."""
-    rebuilt_wait_ms: int
-    """How much longer nothing is deleted for that reason."""
+    """The declarations that the call has ended."""
+    taken_over: tuple[str, ...] = ()
+    """The paths or URLs of the places that the call has taken over from another cluster."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ class Obstacle:
 
 @dataclass(frozen=True, slots=True)
 class FileRows:
-    """The rows of a database that refer to one file in a place whose files rows hold."""
+    """What the last survey of a place has found for one file."""
 
     target: str
     place: str
@@ -39,25 +39,30 @@ class FileRows:
     description: str
     """What holds the file and what becomes of it, as a clause for people."""
     problem: str
-    """Why the database could not be asked, or "". If it is set, the fields after `is_folder` say nothing."""
+    """Why no survey can be read, or "". If it is set, the fields after `is_folder` say nothing."""
     is_folder: bool
     """True for a folder in or around the place, which is never deleted."""
     is_held: bool
-    """True if a row, a deleted or changed row, or the option `except` holds the file."""
+    """True if the database or the declaration needs the file."""
     columns: tuple[str, ...]
-    """The columns in which a row that is not pending refers to the file, such as "photos.key"."""
-    pending_columns: tuple[str, ...]
-    """The columns in which a pending row names the file. Such a row holds nothing."""
+    """A column in which a row names the file, such as "photos.key", or "query". Further ones may name it, too."""
     undo_left_ms: int | None
-    """How much longer a deleted or changed row holds the file. It is 0 after the undo window, and None without one."""
+    """In how long the file is expected to become an orphan. It is 0 if due, and None unless it has lost its row."""
     undo_until_wall_ms: int
-    """When the undo window ends, in milliseconds since 1970, or 0 if it is over or unknown."""
+    """When that is, in milliseconds since 1970, or 0 if the file is due or the time is unknown."""
     awaits_approval: bool
-    """True if more rows went than `rows_max` allows, so that the file stays until an operator approves."""
+    """True if the file waits for an operator's approval, in order to go or to come back."""
     is_excepted: bool
     """True if the option `except` covers the file, so that it is never deleted."""
-    has_tombstone: bool
-    """True if the file's deletion was decided within about a day, so that no row can refer to it."""
+    standing: str
+    """A word such as "named", "mentioned", "waiting" or "never_named", or "" if the survey has not seen the file.
+
+    `FileRows` in resource.proto lists all words. Later versions may add more.
+    """
+    mentioned_in: str
+    """The column that mentions the file, or ""."""
+    surveyed_wall_ms: int
+    """When the survey ended, in milliseconds since 1970, or 0 if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,4 +95,4 @@ class Story:
     is_by_target: bool = False
     """True if no resource has the requested name, so that this story is about the thing at that path or URL."""
     rows: tuple[FileRows, ...] = ()
-    """What the database says of each of the thing's targets that is in or around a place whose files rows hold."""
+    """What the last survey says of each of the thing's targets that is in or around a place whose files rows hold."""

@@ -24,6 +24,7 @@ from garbagetruck.client.records import leases, overview
 from garbagetruck.client.records.cleanup_text import parse_cleanup_text
 from garbagetruck.client.records.erasure import ErasureTarget
 from garbagetruck.client.records.history import HistoryRow
+from garbagetruck.client.records.places import FileCount, PlaceSurvey
 from garbagetruck.client.records.story import FileRows, Story
 from garbagetruck.v1 import (
     cleanup_pb2,
@@ -159,6 +160,10 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (ErasureTarget, "exists"): _build_optional_field_reader("exists"),
     (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),
     (FileRows, "undo_left_ms"): _build_optional_field_reader("undo_left_ms"),
+    (PlaceSurvey, "next_going_in_ms"): _build_optional_field_reader("next_going_in_ms"),
+    (PlaceSurvey, "standings"): lambda survey: {
+        word: FileCount(each.files, each.size_bytes) for word, each in sorted(survey.standings.items())
+    },
     (Story, "clock_ms"): attrgetter("header.clock_ms"),
 }
 """The functions that compute a field from the whole message, by (record type, field name)."""

@@ -45,7 +45,7 @@ class PlaceProblem:
     @property
     def is_fault(self) -> bool:
         """True if something is set up wrongly, and False if the cluster only waits for an operator's judgement."""
-        return self.reason not in (WarningReason.TABLES_REBUILT, WarningReason.APPROVAL_NEEDED)
+        return self.reason is not WarningReason.APPROVAL_NEEDED
 
     @property
     def blocks_place(self) -> bool:
@@ -169,7 +169,6 @@ class PlaceReport:
             if isinstance(place, RecordedPlace) and (removal := self._find_removal(place)):
                 message.removed = True
                 message.location = removal.location
-                message.renamed_to = _label(removal.renamed) if removal.renamed else ""
                 message.resources = 0 if removal.renamed else self._count_resources_to_keep(place)
             yield place.handler, message
 

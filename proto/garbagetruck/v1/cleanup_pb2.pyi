@@ -1156,7 +1156,7 @@ Global___PreviewResponse: _TypeAlias = PreviewResponse  # noqa: Y015
 
 @_typing.final
 class PlacePreview(_message.Message):
-    """The files of one place whose rows are gone, and whose undo windows end within `within_ms`. They have no resource yet."""
+    """The files of one place that its last survey expects to go within `within_ms`. They have no resource yet."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1165,23 +1165,20 @@ class PlacePreview(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
-    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """The folder or the bucket's prefix, with a slash at its end."""
     description: _builtins.str
     """The other fields as a clause for people."""
     problem: _builtins.str
-    """Why the database could not be asked. If it is set, the numbers say nothing."""
+    """Why no survey is complete. If it is set, the numbers say nothing."""
     files: _builtins.int
-    """How many files become orphans, unless a row takes them again. A kept one is counted, but stays."""
+    """How many files become orphans, unless a row names or mentions them again."""
     awaiting_approval: _builtins.int
     """How many more stay until an operator approves, because more rows went than `rows_max` allows."""
-    is_partial: _builtins.bool
-    """There are too many to examine, so both numbers may be higher."""
     @_builtins.property
     def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The paths or URLs of the first `files`, 100 at most."""
+        """The paths or URLs of a few of the `files`."""
 
     def __init__(
         self,
@@ -1191,12 +1188,11 @@ class PlacePreview(_message.Message):
         problem: _builtins.str = ...,
         files: _builtins.int = ...,
         awaiting_approval: _builtins.int = ...,
-        is_partial: _builtins.bool = ...,
         examples: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "description", b"description", "examples", b"examples", "files", b"files", "is_partial", b"is_partial", "place", b"place", "problem", b"problem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "description", b"description", "examples", b"examples", "files", b"files", "place", b"place", "problem", b"problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1332,7 +1328,7 @@ Global___Handler: _TypeAlias = Handler  # noqa: Y015
 
 @_typing.final
 class HandlerPlace(_message.Message):
-    """A folder, or a prefix in a bucket, whose files are held by rows."""
+    """One declaration of a place, which is a folder, or a prefix in a bucket, whose files are held by rows."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1342,32 +1338,51 @@ class HandlerPlace(_message.Message):
     BLOCKED_BECAUSE_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
-    REBUILT_WAIT_MS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
-    RENAMED_TO_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    SURVEY_FIELD_NUMBER: _builtins.int
+    NEEDS_APPROVAL_FIELD_NUMBER: _builtins.int
+    RIVAL_FIELD_NUMBER: _builtins.int
+    SHARED_WITH_FIELD_NUMBER: _builtins.int
+    UNDO_WINDOW_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The name of its declaration."""
+    """The name of the declaration."""
     location: _builtins.str
-    """Its path or URL."""
+    """The place's path or URL."""
     target: _builtins.str
     """Its target. Empty: it matches no single store."""
     blocked_because: _builtins.str
-    """Why nothing is deleted there, for people. Empty: cleanups go on."""
+    """Why nothing is deleted there, with the remedy. Empty: cleanups go on."""
     entries: _builtins.int
-    """How many entries of dropped values hold a file, or wait to become an orphan."""
+    """How many files have lost their rows, and wait. It is `survey.waiting.files`."""
     awaiting_approval: _builtins.int
-    """How many dropped values wait for Approve."""
-    rebuilt_wait_ms: _builtins.int
-    """How much longer nothing is deleted because its tables were created again, in milliseconds."""
+    """How many files wait for Approve, in order to go or to come back."""
     removed: _builtins.bool
-    """A majority of the voters answers, and no node that answers declares it any more. AcceptStores would end it."""
+    """A majority of the voters answers, and no node that answers has the declaration any more. AcceptStores would end it."""
     resources: _builtins.int
     """Only with `removed`: how many resources ending it would keep: those in or around it that no other place covers."""
-    renamed_to: _builtins.str
-    """Only with `removed`: the declaration that all nodes have for it now, such as `handlers.app.references.pictures`.
-    AcceptStores would then rename the place, and not end it.
-    """
+    handler: _builtins.str
+    """The `sql` handler of the declaration."""
+    namespace: _builtins.str
+    """The namespace in which the files are cleaned. Empty: no node that answers has the declaration."""
+    needs_approval: _builtins.bool
+    """Something waits for Approve: files, or a rise of `survey.missing`."""
+    rival: _builtins.str
+    """The other cluster that has marked the place as its own, for people and for `take_over`. Empty: there is none."""
+    undo_window_ms: _builtins.int
+    """How long a file stays after it has lost its row, in milliseconds. 0: no node that answers has the declaration."""
+    @_builtins.property
+    def survey(self) -> Global___PlaceSurvey:
+        """The last complete survey. Absent: there is none yet."""
+
+    @_builtins.property
+    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The place's other declarations that are not `removed`, such as `handlers.shop.references.media`. If there is one,
+        ending this declaration does not end the place.
+        """
+
     def __init__(
         self,
         *,
@@ -1377,18 +1392,150 @@ class HandlerPlace(_message.Message):
         blocked_because: _builtins.str = ...,
         entries: _builtins.int = ...,
         awaiting_approval: _builtins.int = ...,
-        rebuilt_wait_ms: _builtins.int = ...,
         removed: _builtins.bool = ...,
         resources: _builtins.int = ...,
-        renamed_to: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        survey: Global___PlaceSurvey | None = ...,
+        needs_approval: _builtins.bool = ...,
+        rival: _builtins.str = ...,
+        shared_with: _abc.Iterable[_builtins.str] | None = ...,
+        undo_window_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "blocked_because", b"blocked_because", "entries", b"entries", "location", b"location", "name", b"name", "rebuilt_wait_ms", b"rebuilt_wait_ms", "removed", b"removed", "renamed_to", b"renamed_to", "resources", b"resources", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "blocked_because", b"blocked_because", "entries", b"entries", "handler", b"handler", "location", b"location", "name", b"name", "namespace", b"namespace", "needs_approval", b"needs_approval", "removed", b"removed", "resources", b"resources", "rival", b"rival", "shared_with", b"shared_with", "survey", b"survey", "target", b"target", "undo_window_ms", b"undo_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandlerPlace: _TypeAlias = HandlerPlace  # noqa: Y015
+
+@_typing.final
+class PlaceSurvey(_message.Message):
+    """What a complete survey of a place has found."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class StandingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___FileCount: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___FileCount | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ENDED_WALL_MS_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    TOOK_MS_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    NEVER_NAMED_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    STANDINGS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    MENTIONING_FIELD_NUMBER: _builtins.int
+    NEXT_GOING_IN_MS_FIELD_NUMBER: _builtins.int
+    ended_wall_ms: _builtins.int
+    """When it ended, in milliseconds since 1970. For people only. 0: not known."""
+    age_ms: _builtins.int
+    """How long ago that was, in milliseconds of cluster time."""
+    took_ms: _builtins.int
+    """How long it took, in milliseconds."""
+    missing: _builtins.int
+    """How many values in the declared columns name no file."""
+    skipped: _builtins.int
+    """How many folders could not be read."""
+    next_going_in_ms: _builtins.int
+    """In how many milliseconds the next file is expected to become an orphan. 0: one is due. Absent: none is expected."""
+    @_builtins.property
+    def held(self) -> Global___FileCount:
+        """The files that stay: those that are "named", "held", "mentioned", "leased", "excepted", "linked" or "kept"."""
+
+    @_builtins.property
+    def waiting(self) -> Global___FileCount:
+        """The files that have lost their rows: those that are "waiting", "excess" or "due"."""
+
+    @_builtins.property
+    def never_named(self) -> Global___FileCount:
+        """The files that no survey has seen a row name: those that are "never_named" or "unconfirmed"."""
+
+    @_builtins.property
+    def deleted(self) -> Global___FileCount:
+        """The deleted files that can still come back: those that are "gone" or "wanted_back"."""
+
+    @_builtins.property
+    def standings(self) -> _containers.MessageMap[_builtins.str, Global___FileCount]:
+        """The files of each standing that occurs. FileRows.standing in resource.proto explains the words."""
+
+    @_builtins.property
+    def mentioning(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The columns that mention most files, such as "logs.message"."""
+
+    def __init__(
+        self,
+        *,
+        ended_wall_ms: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        took_ms: _builtins.int = ...,
+        held: Global___FileCount | None = ...,
+        waiting: Global___FileCount | None = ...,
+        never_named: Global___FileCount | None = ...,
+        deleted: Global___FileCount | None = ...,
+        standings: _abc.Mapping[_builtins.str, Global___FileCount] | None = ...,
+        missing: _builtins.int = ...,
+        skipped: _builtins.int = ...,
+        mentioning: _abc.Iterable[_builtins.str] | None = ...,
+        next_going_in_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_next_going_in_ms", b"_next_going_in_ms", "deleted", b"deleted", "held", b"held", "never_named", b"never_named", "next_going_in_ms", b"next_going_in_ms", "waiting", b"waiting"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_going_in_ms", b"_next_going_in_ms", "age_ms", b"age_ms", "deleted", b"deleted", "ended_wall_ms", b"ended_wall_ms", "held", b"held", "mentioning", b"mentioning", "missing", b"missing", "never_named", b"never_named", "next_going_in_ms", b"next_going_in_ms", "skipped", b"skipped", "standings", b"standings", "took_ms", b"took_ms", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__next_going_in_ms: _TypeAlias = _typing.Literal["next_going_in_ms"]  # noqa: Y015
+    _WhichOneofArgType__next_going_in_ms: _TypeAlias = _typing.Literal["_next_going_in_ms", b"_next_going_in_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__next_going_in_ms) -> _WhichOneofReturnType__next_going_in_ms | None: ...
+
+Global___PlaceSurvey: _TypeAlias = PlaceSurvey  # noqa: Y015
+
+@_typing.final
+class FileCount(_message.Message):
+    """A number of files, with their size."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILES_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    files: _builtins.int
+    """How many there are."""
+    size_bytes: _builtins.int
+    """The sum of their sizes."""
+    def __init__(
+        self,
+        *,
+        files: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FileCount: _TypeAlias = FileCount  # noqa: Y015
 
 @_typing.final
 class Worker(_message.Message):
@@ -1478,9 +1625,30 @@ class AcceptStoresRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TakeOverEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
     END_PLACES_FIELD_NUMBER: _builtins.int
+    TAKE_OVER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Makes a repetition harmless; see header.proto."""
     @_builtins.property
@@ -1489,7 +1657,13 @@ class AcceptStoresRequest(_message.Message):
 
     @_builtins.property
     def end_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The targets of the places that may be ended or renamed: those that ListHandlers shows as `removed`."""
+        """The targets of the places whose declarations may be ended: those that ListHandlers shows as `removed`."""
+
+    @_builtins.property
+    def take_over(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The `rival` that ListHandlers shows, by the target of each place that this cluster is to take over. This cluster's
+        database then decides which files are deleted there.
+        """
 
     def __init__(
         self,
@@ -1497,10 +1671,11 @@ class AcceptStoresRequest(_message.Message):
         request_id: _builtins.str = ...,
         handlers: _abc.Iterable[_builtins.str] | None = ...,
         end_places: _abc.Iterable[_builtins.str] | None = ...,
+        take_over: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_places", b"end_places", "handlers", b"handlers", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_places", b"end_places", "handlers", b"handlers", "request_id", b"request_id", "take_over", b"take_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1547,7 +1722,7 @@ class AcceptedStores(_message.Message):
     PLACES_FIELD_NUMBER: _builtins.int
     KEEPS_LOST_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
-    RENAMED_FIELD_NUMBER: _builtins.int
+    TAKEN_OVER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     changed: _builtins.bool
@@ -1562,11 +1737,11 @@ class AcceptedStores(_message.Message):
 
     @_builtins.property
     def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndedPlace]:
-        """The places that this call has ended."""
+        """The declarations that this call has ended."""
 
     @_builtins.property
-    def renamed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The former names of the declarations whose places this call has renamed."""
+    def taken_over(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths or URLs of the places that this call has taken over from another cluster."""
 
     def __init__(
         self,
@@ -1576,11 +1751,11 @@ class AcceptedStores(_message.Message):
         places: _abc.Iterable[_builtins.str] | None = ...,
         keeps_lost: _abc.Iterable[_builtins.str] | None = ...,
         ended: _abc.Iterable[Global___EndedPlace] | None = ...,
-        renamed: _abc.Iterable[_builtins.str] | None = ...,
+        taken_over: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "ended", b"ended", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places", "renamed", b"renamed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "ended", b"ended", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places", "taken_over", b"taken_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1588,7 +1763,7 @@ Global___AcceptedStores: _TypeAlias = AcceptedStores  # noqa: Y015
 
 @_typing.final
 class EndedPlace(_message.Message):
-    """A place whose files are no longer held by rows."""
+    """A declaration whose rows no longer hold the files of its place."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1596,11 +1771,11 @@ class EndedPlace(_message.Message):
     LOCATION_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The name of its former declaration."""
+    """Its name."""
     location: _builtins.str
-    """Its path or URL."""
+    """The place's path or URL."""
     kept: _builtins.int
-    """How many resources were tracked in or around it, and are now kept."""
+    """How many resources were tracked in or around the place, and are now kept. 0 if other declarations go on."""
     def __init__(
         self,
         *,
@@ -1660,23 +1835,27 @@ class Approval(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
-    REBUILT_MS_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the declaration."""
     token: _builtins.str
-    """As in PlaceApproval. Empty: no dropped values are approved."""
-    rebuilt_ms: _builtins.int
-    """As in PlaceApproval. 0: no wait is ended."""
+    """As in PlaceApproval."""
+    returning: _builtins.int
+    """As in PlaceApproval. The call is refused if it differs, because the caller has then not seen everything."""
+    missing: _builtins.int
+    """Likewise."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         token: _builtins.str = ...,
-        rebuilt_ms: _builtins.int = ...,
+        returning: _builtins.int = ...,
+        missing: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "rebuilt_ms", b"rebuilt_ms", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing", b"missing", "name", b"name", "returning", b"returning", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1697,7 +1876,7 @@ class ApproveResponse(_message.Message):
     @_builtins.property
     def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlaceApproval]:
         """In a dry run, one for each place in which something waits. Otherwise one for each of `approvals`, with only its
-        name, location and `undo_window_ms`, and the `values` and `rebuilt_ms` that this call has approved.
+        name, location and `undo_window_ms`, and the `values`, `returning` and `missing` that this call has approved.
         """
 
     def __init__(
@@ -1729,31 +1908,42 @@ class PlaceApproval(_message.Message):
     LAST_WALL_MS_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
-    REBUILT_MS_FIELD_NUMBER: _builtins.int
-    REBUILT_WAIT_MS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
+    RETURNING_EXAMPLES_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    MISSING_BEFORE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the declaration."""
     location: _builtins.str
     """The place's path or URL."""
     undo_window_ms: _builtins.int
-    """How long a dropped value holds its file, in milliseconds. An approval does not shorten that."""
+    """How long a file stays after it has lost its row, in milliseconds. An approval does not shorten that."""
     values: _builtins.int
-    """How many values were dropped beyond `rows_max`. No row holds them."""
+    """How many files wait because more than `rows_max` have lost their rows within a day."""
     rows_max: _builtins.int
     """The limit that they went beyond."""
     first_wall_ms: _builtins.int
-    """When the first of them was dropped, by the database's clock, in milliseconds since 1970. 0: there is none."""
+    """When a survey first missed the first of them, in milliseconds since 1970. 0: there is none."""
     last_wall_ms: _builtins.int
     """Likewise the last."""
     token: _builtins.str
-    """Identifies exactly these values' entries. Empty: there are none."""
-    rebuilt_ms: _builtins.int
-    """When the leader found that the tables were created again, in cluster time. 0: nothing waits for that reason."""
-    rebuilt_wait_ms: _builtins.int
-    """How much longer nothing is deleted for that reason, in milliseconds."""
+    """Identifies the survey, and what was shown of it."""
+    size_bytes: _builtins.int
+    """The sum of the sizes of those files."""
+    returning: _builtins.int
+    """How many deleted files would come back. Rows name them again, but that may be chance."""
+    missing: _builtins.int
+    """How many values in the declared columns name no file, if that has risen so much that nothing goes. Otherwise 0."""
+    missing_before: _builtins.int
+    """With `missing`: how many there were at the last approval, or else at the first survey."""
     @_builtins.property
     def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """A few of the values."""
+        """The paths of a few of them, relative to the place."""
+
+    @_builtins.property
+    def returning_examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of a few of those."""
 
     def __init__(
         self,
@@ -1767,12 +1957,15 @@ class PlaceApproval(_message.Message):
         last_wall_ms: _builtins.int = ...,
         examples: _abc.Iterable[_builtins.str] | None = ...,
         token: _builtins.str = ...,
-        rebuilt_ms: _builtins.int = ...,
-        rebuilt_wait_ms: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        returning: _builtins.int = ...,
+        returning_examples: _abc.Iterable[_builtins.str] | None = ...,
+        missing: _builtins.int = ...,
+        missing_before: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["examples", b"examples", "first_wall_ms", b"first_wall_ms", "last_wall_ms", b"last_wall_ms", "location", b"location", "name", b"name", "rebuilt_ms", b"rebuilt_ms", "rebuilt_wait_ms", b"rebuilt_wait_ms", "rows_max", b"rows_max", "token", b"token", "undo_window_ms", b"undo_window_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["examples", b"examples", "first_wall_ms", b"first_wall_ms", "last_wall_ms", b"last_wall_ms", "location", b"location", "missing", b"missing", "missing_before", b"missing_before", "name", b"name", "returning", b"returning", "returning_examples", b"returning_examples", "rows_max", b"rows_max", "size_bytes", b"size_bytes", "token", b"token", "undo_window_ms", b"undo_window_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

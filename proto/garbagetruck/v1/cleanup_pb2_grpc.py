@@ -228,7 +228,8 @@ class CleanupServiceServicer:
         """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
         there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
-        It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+        It also ends the handlers' declarations that no node has any more, and is refused unless `end_places` names their
+        places. It takes a place over from another cluster only if `take_over` names both, and nothing else is accepted.
 
         Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
         """
@@ -237,11 +238,10 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Approve(self, request, context):
-        """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
-        dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+        """Shows the surprises that the last surveys have found in the places of a handler, or approves what was shown.
+        Approving twice is no error.
 
-        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
-        declaration, or cannot ask the database).
+        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -95,16 +95,16 @@ class CleanupServiceStub:
     """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
     there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
-    It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+    It also ends the handlers' declarations that no node has any more, and is refused unless `end_places` names their
+    places. It takes a place over from another cluster only if `take_over` names both, and nothing else is accepted.
 
     Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
     """
     Approve: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ApproveRequest, _cleanup_pb2.ApproveResponse]
-    """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
-    dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+    """Shows the surprises that the last surveys have found in the places of a handler, or approves what was shown.
+    Approving twice is no error.
 
-    Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
-    declaration, or cannot ask the database).
+    Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER).
     """
 
 class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -271,7 +271,8 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
         there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
-        It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+        It also ends the handlers' declarations that no node has any more, and is refused unless `end_places` names their
+        places. It takes a place over from another cluster only if `take_over` names both, and nothing else is accepted.
 
         Errors: FAILED_PRECONDITION (STORES_DIFFER), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
         """
@@ -282,11 +283,10 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cleanup_pb2.ApproveRequest,
         context: _aio.ServicerContext[_cleanup_pb2.ApproveRequest, _abc.Awaitable[_cleanup_pb2.ApproveResponse]],
     ) -> _abc.Awaitable[_cleanup_pb2.ApproveResponse]:
-        """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
-        dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+        """Shows the surprises that the last surveys have found in the places of a handler, or approves what was shown.
+        Approving twice is no error.
 
-        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
-        declaration, or cannot ask the database).
+        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER).
         """
 
 def add_CleanupServiceServicer_to_server(servicer: CleanupServiceServicer, server: _aio.Server) -> None: ...

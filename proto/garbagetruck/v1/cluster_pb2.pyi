@@ -5,6 +5,7 @@ The cluster itself: its health, its members, its snapshots."""
 
 from collections import abc as _abc
 from garbagetruck.v1 import access_pb2 as _access_pb2
+from garbagetruck.v1 import cleanup_pb2 as _cleanup_pb2
 from garbagetruck.v1 import header_pb2 as _header_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -849,6 +850,7 @@ class ClusterStatus(_message.Message):
     QUORUM_FIELD_NUMBER: _builtins.int
     CRITICAL_WARNINGS_FIELD_NUMBER: _builtins.int
     WARNING_DETAILS_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -907,6 +909,12 @@ class ClusterStatus(_message.Message):
     def warning_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___WarningDetail]:
         """One for each of `warnings`, for programs. Empty for a grant on a part of the cluster."""
 
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_pb2.HandlerPlace]:
+        """The declarations of places, by handler and name. A grant for a part of the cluster sees those of the namespaces that
+        it covers.
+        """
+
     def __init__(
         self,
         *,
@@ -929,10 +937,11 @@ class ClusterStatus(_message.Message):
         quorum: Global___Quorum | None = ...,
         critical_warnings: _abc.Iterable[_builtins.str] | None = ...,
         warning_details: _abc.Iterable[Global___WarningDetail] | None = ...,
+        places: _abc.Iterable[_cleanup_pb2.HandlerPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps", "quorum", b"quorum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "critical_warnings", b"critical_warnings", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warning_details", b"warning_details", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "critical_warnings", b"critical_warnings", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "places", b"places", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warning_details", b"warning_details", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -952,8 +961,7 @@ class WarningDetail(_message.Message):
     reason: _builtins.str
     """"node_unreachable", "handler_disabled", "root_not_writable", "root_not_marked", "root_locked", "store_changed",
     "handlers_not_taken", "handler_in_use", "grants_not_taken", "tls_not_taken", "root_reused",
-    "cannot_restart", "place_not_recorded", "place_not_declared", "place_blocked", "tables_rebuilt",
-    "approval_needed" or "other". See
+    "cannot_restart", "place_not_recorded", "place_not_declared", "place_blocked", "approval_needed" or "other". See
     docs/reference/json.md. A later version may give a reason of its own to a warning that has "other" today.
     """
     warning: _builtins.str

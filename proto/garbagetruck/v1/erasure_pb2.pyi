@@ -166,6 +166,7 @@ class ErasureTarget(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     IS_FOLDER_FIELD_NUMBER: _builtins.int
+    MENTION_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """In the handler's canonical form."""
     location: _builtins.str
@@ -182,6 +183,10 @@ class ErasureTarget(_message.Message):
     """There may be more than were counted."""
     is_folder: _builtins.bool
     """It is a folder or a prefix, which is erased with everything in it."""
+    mention: _builtins.str
+    """What else the last survey of its place has found to refer to it, as a clause for people. That does not stop the
+    erasure. Every answer of Erase sets it, also without a dry run.
+    """
     def __init__(
         self,
         *,
@@ -193,10 +198,11 @@ class ErasureTarget(_message.Message):
         versions: _builtins.int = ...,
         is_partial: _builtins.bool = ...,
         is_folder: _builtins.bool = ...,
+        mention: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_folder", b"is_folder", "is_kept", b"is_kept", "is_partial", b"is_partial", "location", b"location", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_folder", b"is_folder", "is_kept", b"is_kept", "is_partial", b"is_partial", "location", b"location", "mention", b"mention", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exists: _TypeAlias = _typing.Literal["exists"]  # noqa: Y015
     _WhichOneofArgType__exists: _TypeAlias = _typing.Literal["_exists", b"_exists"]  # noqa: Y015

@@ -45,8 +45,8 @@ class ErasureServiceServicer:
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
-        moment ago; STORAGE_AWAY: its name needs the history).
+        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store, or the database of its place, does not answer;
+        OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -24,8 +24,8 @@ class ErasureServiceStub:
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
     FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-    RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
-    moment ago; STORAGE_AWAY: its name needs the history).
+    RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store, or the database of its place, does not answer;
+    OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
     """
     GetErasure: _aio.UnaryUnaryMultiCallable[_erasure_pb2.GetErasureRequest, _erasure_pb2.GetErasureResponse]
     """Reads an erasure, and may wait for its end.
@@ -56,8 +56,8 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer; OWNER_UNKNOWN: it was kept a
-        moment ago; STORAGE_AWAY: its name needs the history).
+        RESOURCE_BEING_CLEANED), UNAVAILABLE (HANDLER_DISABLED: the store, or the database of its place, does not answer;
+        OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
         """
 
     @_abc_1.abstractmethod

@@ -923,8 +923,8 @@ class ExplainResponse(_message.Message):
 
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileRows]:
-        """What a database says of each of the thing's targets that is in or around a place whose files rows hold. `summary`
-        says it, too.
+        """What the last survey says of each of the thing's targets that is in or around a place whose files rows hold.
+        `summary` says it, too.
         """
 
     def __init__(
@@ -953,7 +953,7 @@ Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
 
 @_typing.final
 class FileRows(_message.Message):
-    """The rows that refer to one file in a place. The database is asked during the call."""
+    """What the last survey of a place has found for one file. No database is asked during the call."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -966,12 +966,13 @@ class FileRows(_message.Message):
     IS_FOLDER_FIELD_NUMBER: _builtins.int
     IS_HELD_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
-    PENDING_COLUMNS_FIELD_NUMBER: _builtins.int
     UNDO_LEFT_MS_FIELD_NUMBER: _builtins.int
     UNDO_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     AWAITS_APPROVAL_FIELD_NUMBER: _builtins.int
     IS_EXCEPTED_FIELD_NUMBER: _builtins.int
-    HAS_TOMBSTONE_FIELD_NUMBER: _builtins.int
+    STANDING_FIELD_NUMBER: _builtins.int
+    MENTIONED_IN_FIELD_NUMBER: _builtins.int
+    SURVEYED_WALL_MS_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """The file's canonical target."""
     place: _builtins.str
@@ -983,28 +984,34 @@ class FileRows(_message.Message):
     description: _builtins.str
     """What holds the file and what becomes of it, as a clause for people."""
     problem: _builtins.str
-    """Why the database could not be asked. If it is set, the fields after `is_folder` say nothing."""
+    """Why no survey can be read. If it is set, the fields after `is_folder` say nothing."""
     is_folder: _builtins.bool
-    """It is a folder in or around the place. Such a folder is never deleted, and the database is not asked."""
+    """It is a folder in or around the place. Such a folder is never deleted."""
     is_held: _builtins.bool
-    """A row, a deleted or changed row, or the option `except` holds the file, so a cleanup would not delete it now."""
+    """The database or the declaration needs the file: it is "named", "held", "mentioned", "excepted" or "linked"."""
     undo_left_ms: _builtins.int
-    """How much longer a deleted or changed row holds it, in milliseconds. 0: its undo window is over. Absent: no such row."""
+    """In how many milliseconds it is expected to become an orphan. 0: it is due. Absent: it has not lost its row."""
     undo_until_wall_ms: _builtins.int
-    """When that undo window ends, in milliseconds since 1970. For people only. 0: it is over, or not known."""
+    """When that is, in milliseconds since 1970. For people only. 0: it is due, or that is not known."""
     awaits_approval: _builtins.bool
-    """More rows went than `rows_max` allows, so its row holds it until an operator approves."""
+    """It waits for an approval, in order to go or to come back."""
     is_excepted: _builtins.bool
     """The option `except` covers it, so it is never deleted."""
-    has_tombstone: _builtins.bool
-    """Its deletion was decided within about a day, and no row can refer to it until that day is over."""
+    standing: _builtins.str
+    """Empty: the survey has not seen it. Later versions may add to these words:
+    "named" (a row names it); "held" (a value may mean it); "mentioned" (another column has its name);
+    "leased" (a lease, a ticket or a hold protects it); "excepted"; "linked" (a symbolic link leads to it, or it is a
+    file of the database); "kept"; "never_named"; "unconfirmed" (never named, and it may go once a row names a newer
+    file); "waiting" (in its undo window); "excess" (one of more than `rows_max`); "due"; "gone" (deleted, but it can
+    come back); "wanted_back" (deleted, and named again by what may be chance).
+    """
+    mentioned_in: _builtins.str
+    """The column that mentions it, if it is "mentioned" and the column is known."""
+    surveyed_wall_ms: _builtins.int
+    """When the survey ended, in milliseconds since 1970. For people only. 0: not known."""
     @_builtins.property
     def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The columns in which a row that is not pending refers to it, such as "photos.key"."""
-
-    @_builtins.property
-    def pending_columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The columns in which a pending row names it. Such a row holds nothing."""
+        """A column in which a row names it, such as "photos.key", or "query". Further columns may name it, too."""
 
     def __init__(
         self,
@@ -1018,16 +1025,17 @@ class FileRows(_message.Message):
         is_folder: _builtins.bool = ...,
         is_held: _builtins.bool = ...,
         columns: _abc.Iterable[_builtins.str] | None = ...,
-        pending_columns: _abc.Iterable[_builtins.str] | None = ...,
         undo_left_ms: _builtins.int | None = ...,
         undo_until_wall_ms: _builtins.int = ...,
         awaits_approval: _builtins.bool = ...,
         is_excepted: _builtins.bool = ...,
-        has_tombstone: _builtins.bool = ...,
+        standing: _builtins.str = ...,
+        mentioned_in: _builtins.str = ...,
+        surveyed_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms", "undo_left_ms", b"undo_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms", "awaits_approval", b"awaits_approval", "columns", b"columns", "description", b"description", "handler", b"handler", "has_tombstone", b"has_tombstone", "is_excepted", b"is_excepted", "is_folder", b"is_folder", "is_held", b"is_held", "name", b"name", "pending_columns", b"pending_columns", "place", b"place", "problem", b"problem", "target", b"target", "undo_left_ms", b"undo_left_ms", "undo_until_wall_ms", b"undo_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms", "awaits_approval", b"awaits_approval", "columns", b"columns", "description", b"description", "handler", b"handler", "is_excepted", b"is_excepted", "is_folder", b"is_folder", "is_held", b"is_held", "mentioned_in", b"mentioned_in", "name", b"name", "place", b"place", "problem", b"problem", "standing", b"standing", "surveyed_wall_ms", b"surveyed_wall_ms", "target", b"target", "undo_left_ms", b"undo_left_ms", "undo_until_wall_ms", b"undo_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__undo_left_ms: _TypeAlias = _typing.Literal["undo_left_ms"]  # noqa: Y015
     _WhichOneofArgType__undo_left_ms: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms"]  # noqa: Y015
@@ -1154,11 +1162,11 @@ class InspectTargetsResponse(_message.Message):
 
     @_builtins.property
     def in_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The positions of the targets in a place whose files rows hold, so that the database was asked."""
+        """The positions of the targets in a place whose files rows hold."""
 
     @_builtins.property
     def held_by_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those of these positions whose target a row, a deleted or changed row, or the option `except` holds."""
+        """Those of these positions whose target the last survey has found held, or waiting after it has lost its row."""
 
     def __init__(
         self,

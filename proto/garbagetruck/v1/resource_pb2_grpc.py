@@ -141,8 +141,8 @@ class ResourceServiceServicer:
 
         The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
 
-        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the database cannot say
-        which rows refer to a target), PERMISSION_DENIED.
+        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the last survey of a
+        target's place cannot be read), PERMISSION_DENIED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

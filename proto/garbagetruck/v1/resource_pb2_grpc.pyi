@@ -66,8 +66,8 @@ class ResourceServiceStub:
 
     The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
 
-    Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the database cannot say
-    which rows refer to a target), PERMISSION_DENIED.
+    Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the last survey of a
+    target's place cannot be read), PERMISSION_DENIED.
     """
 
 class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -170,8 +170,8 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
 
         The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
 
-        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the database cannot say
-        which rows refer to a target), PERMISSION_DENIED.
+        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: also if the last survey of a
+        target's place cannot be read), PERMISSION_DENIED.
         """
 
 def add_ResourceServiceServicer_to_server(servicer: ResourceServiceServicer, server: _aio.Server) -> None: ...
