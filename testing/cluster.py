@@ -72,7 +72,6 @@ class Cluster:
         self._entered: ExitStack | None = None
         self._request_lock = threading.RLock()
         self._is_advancing = False
-        self._has_advanced = False
         self._erasing_lock = threading.RLock()
         self._clients = Clients(run_cleanups=self._run_cleanups_for_erase)
         self._functions: dict[str, Function] = {}
@@ -212,7 +211,6 @@ class Cluster:
             silent = frozenset(each.id for each in clients.sessions.copy() if not each.is_beating)
             workers = {offer.handler: offer.root is not None for offer, _ in clients.workers.copy()}
             calls = Calls(self._functions, loop)
-            self._has_advanced = True
             self._send_request(messages.Advance(duration_ms, silent, workers), calls.answer)
         if calls.error is not None:
             raise calls.error
@@ -280,7 +278,6 @@ class Cluster:
             base = self.base_folder and self.base_folder.resolve()
             self._reset(base)
             stack.callback(shutil.rmtree, self.root, ignore_errors=True)
-            stack.callback(self._end_test)
             if base is not None:
                 stack.callback((base / ID_FILE).unlink, missing_ok=True)
             # GARBAGETRUCK_DIR is unset, unless it lies below the base folder, which means that a fixture has set it.
@@ -298,13 +295,6 @@ class Cluster:
         self._entered = None
         if entered is not None:
             entered.close()
-
-    def _end_test(self) -> None:
-        """Let the node lift its tombstones now, because its process may be stopped before the next test."""
-        process = self._process
-        if self._has_advanced and not self._is_advancing and process is not None and process.is_running:
-            with self._request_lock, suppress(ClusterError):
-                process.send_request(messages.End())
 
     def _end_open_blocks(self) -> None:
         """End the `with` blocks for temporary files that the test has left open.
@@ -347,7 +337,6 @@ class Cluster:
             self._process = NodeProcess(self._port.getsockname()[1])
             self._clients.addresses = frozenset({self.endpoints, self.endpoints.replace(HOST, "localhost")})
             OBSERVERS.add(self._clients)
-        self._has_advanced = False
         self._functions = {}
         self._cleaned = []
         self._attempts = []

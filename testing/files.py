@@ -6,7 +6,8 @@ It accepts the same paths as the real handler, but has no trash and no fencing.
 import os
 import secrets
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import ClassVar, override
 
@@ -17,6 +18,8 @@ from garbagetruck.cluster.handlers.file import FileOptions
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 from garbagetruck.cluster.handlers.settings import HandlerSettings, read_options
+from garbagetruck.survey.places.interface import PlaceStore
+from garbagetruck.testing.stores import PlainFolder, observe_file
 
 
 class PlainFiles(Handler):
@@ -64,6 +67,18 @@ class PlainFiles(Handler):
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         return self._locate_file(parameters).target
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        place = self._locate_file(parameters)
+        return observe_file(self._folders[place.root.name] / place.path) or await super().observe(parameters)
+
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        return partial(PlainFolder, self._folders[root["root"]] / folder, {})
+
+    async def bring_back(self, *_: object) -> bool:
+        """Return False, because there is no trash."""
+        return False
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
         place = self._locate_file(parameters)

@@ -1,6 +1,7 @@
 """The cleanup handlers of a test cluster: those that the test has set up, and a stub for every other name."""
 
 import asyncio
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     Verdict,
 )
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.settings import (
     ATTEMPT_TIMEOUT_MS_MAX,
     HandlerSettings,
@@ -34,6 +36,8 @@ from garbagetruck.cluster.handlers.settings import (
 )
 from garbagetruck.cluster.machine.records import WORKER_SCHEME, worker_prefix
 from garbagetruck.cluster.machine.state.indexes import parent_paths
+from garbagetruck.survey.places.interface import PlaceStore
+from garbagetruck.testing.buckets import ImaginedBucket, Objects
 from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2
 
@@ -88,14 +92,53 @@ class Recorder(Handler):
         return CleanupResult.done()
 
 
-class Buckets(Recorder):
+class StoreStub(Recorder):
+    """A stub in whose roots a place can lie. Implements `HoldsPlaces`."""
+
+    @abstractmethod
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]: ...
+
+    @abstractmethod
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool: ...
+
+    @abstractmethod
+    def note_deletion(self, call: CleanupCall) -> None:
+        """Learn that the test's function has run this cleanup in place of the stub."""
+
+
+class Buckets(StoreStub):
     """The stub for an object store. It stores nothing, so `erase` finds only objects that the cluster has recorded."""
 
     def __init__(self, store: ObjectStore) -> None:
         super().__init__(store.kind, TemporaryRoot(location=store.any_bucket, parameters={}))
+        self._objects = Objects()
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
         return Traces()
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        if file := self._objects.present.get(self.canonical_target(parameters)):
+            return Observation(NOT_OBSERVED, sighted=(file.size, file.version)).to_text()
+        return await super().observe(parameters)
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        self.note_deletion(call)
+        return CleanupResult.done()
+
+    @override
+    def note_deletion(self, call: CleanupCall) -> None:
+        self._gone.add(call.target)
+        self._objects.delete(call.target, keeps_copy=not call.is_final)
+
+    @override
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        return ImaginedBucket(self._objects, self.canonical_target({**root, "key": folder}))
+
+    @override
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
+        return self._objects.bring_back(handle)
 
 
 class FunctionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -140,6 +183,32 @@ class FunctionHandler(Recorder):
         return result
 
 
+class FunctionInStore(FunctionHandler):
+    """A function that replaces the stub for files or for an object store. Surveys go on seeing the stub's store."""
+
+    def __init__(self, settings: HandlerSettings, call_test: CallTest, stub: StoreStub) -> None:
+        super().__init__(settings, call_test)
+        self._stub = stub
+        self.describe_place = stub.describe_place
+        self.bring_back = stub.bring_back
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        return self._stub.canonical_target(parameters)
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        return await self._stub.observe(parameters)
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        result = await super().clean(call)
+        if call.target in self._gone:
+            self._gone.remove(call.target)
+            self._stub.note_deletion(call)
+        return result
+
+
 class AnyHandlers(HandlerRegistry):
     """A handler registry that accepts every name, and registers a stub for a name that is unknown.
 
@@ -147,7 +216,7 @@ class AnyHandlers(HandlerRegistry):
     replaces the stub.
     """
 
-    def __init__(self, files: Recorder) -> None:
+    def __init__(self, files: StoreStub) -> None:
         super().__init__(())
         self._stand_ins = {"file": files} | {each.kind: Buckets(each) for each in OBJECT_STORES}
 
@@ -186,6 +255,19 @@ class AnyHandlers(HandlerRegistry):
             settings = HandlerSettings(name=name, kind="worker", options={"per_host": per_host})
             self._add(Registered(settings, WorkerHandler(settings.options, name), built_in=True))
 
+    def build_function_registration(self, settings: HandlerSettings, call_test: CallTest) -> Registered:
+        """Return the registration of a handler that calls the test's function.
+
+        Its attempts run one at a time. By default they get the longest possible timeout, so that a breakpoint does not
+        fail them.
+        """
+        assert settings.kind == FUNCTION
+        timeout_ms = settings.attempt_timeout_ms or ATTEMPT_TIMEOUT_MS_MAX
+        limits = replace(settings, slots_max=1, attempt_timeout_ms=timeout_ms)
+        if stub := self._stand_ins.get(settings.name):
+            return Registered(limits, FunctionInStore(settings, call_test, stub))
+        return Registered(limits, FunctionHandler(settings, call_test))
+
     def _add(self, registered: Registered) -> None:
         self._handlers[registered.settings.name] = registered
         self.on_enabled()
@@ -217,14 +299,3 @@ class AnyHandlers(HandlerRegistry):
 
 def _build_stub_registration(handler: Recorder) -> Registered:
     return Registered(HandlerSettings(name=handler.name, kind=RECORDER, options={}), handler)
-
-
-def build_function_handler_registration(settings: HandlerSettings, call_test: CallTest) -> Registered:
-    """Return the registration of a handler that calls the test's function.
-
-    Its attempts run one at a time. By default they get the longest possible timeout, so that a breakpoint does not fail
-    them.
-    """
-    assert settings.kind == FUNCTION
-    limits = replace(settings, slots_max=1, attempt_timeout_ms=settings.attempt_timeout_ms or ATTEMPT_TIMEOUT_MS_MAX)
-    return Registered(limits, FunctionHandler(settings, call_test))

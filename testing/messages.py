@@ -103,12 +103,7 @@ class AskResults:
     """A request that changes nothing, and only fetches the cleanups since the last `Done`."""
 
 
-@dataclass(frozen=True, slots=True)
-class End:
-    """A request to undo, at the end of a test, what its `advance` has left in the application's databases."""
-
-
-Request = Reset | Handle | Advance | Crash | Serve | AskResults | End
+Request = Reset | Handle | Advance | Crash | Serve | AskResults
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.access.local_users import can_tell_users
 from garbagetruck.cluster.api.server import ApiServer
+from garbagetruck.cluster.cleanup.references.child import run_here
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.config.loading import list_settings, load_settings, read_handlers_file
 from garbagetruck.cluster.config.settings import NodeSettings
@@ -33,7 +34,7 @@ from garbagetruck.cluster.node.world import CONNECTIONS_MAX, Clocks, Threads, Wo
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.testing import messages
 from garbagetruck.testing.files import PlainFiles
-from garbagetruck.testing.handlers import AnyHandlers, CallTest, build_function_handler_registration
+from garbagetruck.testing.handlers import AnyHandlers, CallTest
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.process import HOST
 from garbagetruck.testing.rows import Rows, anchor_places
@@ -80,17 +81,18 @@ class TestNode(Node):
             "node.data_dir": str(folder),
         }
         self.root = folder.with_name(f"root-{number}").resolve()
-        self._folders = Folders(self.root)
+        self._folders = Folders(self.root, folder / "deleted")
         self._time = Time()
         self._handlers = AnyHandlers(self._folders)
         self._call_function_in_test_process = call_test
         self._tables: dict[str, Mapping[str, Any]] = {}
+        self._without_trash: set[str] = set()
         self._api: ApiServer | None = None
         self._snapshots = ThreadPoolExecutor(1)
         super().__init__(self._load_settings({}, {}), identity, self._build_world(folder, on_fatal), Tuning())
         assert isinstance(self.core.machine, SkippingMachine)
         self.machine = self.core.machine
-        self._rows = Rows(self, self._handlers)
+        self._rows = Rows(self)
         self.worker_calls = _AnyWorker(self.worker_calls, self._handlers)
 
     def _load_settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
@@ -130,6 +132,7 @@ class TestNode(Node):
             memory=None,
             on_fatal=on_fatal,
             has_lasting_roots=False,
+            run_job=_run_job_in_thread,
         )
 
     async def begin(self, base_folder: str) -> None:
@@ -171,12 +174,7 @@ class TestNode(Node):
         self.machine.silent |= request.silent_sessions
         for name, per_host in request.workers.items():
             self._handlers.register_worker_handler(name, per_host=per_host)
-        self._rows.require_usable_places()
-        await self._rows.forget_earlier_tests()
         await Skip(self, self.machine, self._time, request.workers, self._rows).run(request.duration_ms)
-
-    async def end_test(self) -> None:
-        await self._rows.lift_tombstones()
 
     def crash(self, holder: str | None) -> None:
         """Stop keeping this holder's sessions alive, or all sessions if `holder` is None.
@@ -202,10 +200,12 @@ class TestNode(Node):
         given = request.tables
         if request.file is not None:
             given = read_handlers_file(Path(request.file), has_file_handler=False)
-        tables = self._tables | _default_to_no_trash(anchor_places(given, self.root))
+        without_trash = _list_without_trash(given)
+        tables = self._tables | anchor_places(given, self.root)
+        tables |= {name: {"trash": "0s", **tables[name]} for name in without_trash}
         settings = self._load_settings(tables, os.environ).handlers.values()
         new_handlers = [
-            build_function_handler_registration(each, self._call_function_in_test_process)
+            self._handlers.build_function_registration(each, self._call_function_in_test_process)
             for each in settings
             if each.kind == messages.FUNCTION
         ]
@@ -228,7 +228,8 @@ class TestNode(Node):
                 )
         await self._handlers.add_or_replace(new_handlers)
         self._tables = tables
-        await self._rows.adopt_places()
+        self._without_trash = (self._without_trash - given.keys()) | without_trash
+        await self._rows.adopt_places(self._without_trash)
 
 
 class _AnyWorker(WorkerCalls):
@@ -249,9 +250,12 @@ def _run_blocking[ResultT](call: Callable[[], ResultT], /) -> asyncio.Future[Res
     return asyncio.get_running_loop().run_in_executor(None, call)
 
 
-def _default_to_no_trash(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the handlers' tables, in which a `file` handler has a trash only if it asks for one."""
-    return {
-        name: {"trash": "0s"} | table if isinstance(table, dict) and table.get("kind", name) == "file" else table
-        for name, table in tables.items()
-    }
+def _run_job_in_thread[ResultT](job: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
+    """The node's process is not the test's, so closing an SQLite file here drops no lock of the application."""
+    return _run_blocking(partial(run_here, job))
+
+
+def _list_without_trash(tables: Mapping[str, Any]) -> set[str]:
+    """Return the `file` handlers that do not ask for a trash, and so get none."""
+    files = (name for name, table in tables.items() if isinstance(table, dict) and table.get("kind", name) == "file")
+    return {name for name in files if "trash" not in tables[name]}

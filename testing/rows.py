@@ -1,33 +1,30 @@
-"""The test node's places whose files are held by rows. Their entries and tombstones follow the simulated time.
+"""The surveys of the test node's places, on simulated time.
 
-Tests often share a database, so a cluster forgets the entries and marks of earlier tests, and lifts its tombstones at
-its end.
-
-Invariants:
-
-- A database is changed only in the places that the test declares.
-- Until a test calls `advance`, only marks are deleted, and only of values that no row has.
+While `advance` runs, only cleanups change rows and files. So of the surveys that a real leader would take, most would
+find what the one before has found. Only the others are taken: the first and the last of an `advance`, the one after
+any event, and the one that ends an undo window.
 """
 
-import contextlib
-import os
+import asyncio
 import secrets
-import time
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
-from garbagetruck.base.references import Declaration, PlaceFacts
-from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles
-from garbagetruck.cluster.cleanup.references.watch import call_database
-from garbagetruck.cluster.cleanup.registry import HandlerRegistry
-from garbagetruck.cluster.handlers.references import Entry, RowsUnknownError
+from garbagetruck.cluster.cleanup.references.jobs import Openers
+from garbagetruck.cluster.cleanup.references.plans import Plan
+from garbagetruck.cluster.cleanup.references.surveyor import Surveyor
+from garbagetruck.cluster.cleanup.references.tracked import find_tracked
 from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.node.compose import NodeParts
-from garbagetruck.cluster.references import RowsUnavailable
-from garbagetruck.testing.handlers import Recorder
+from garbagetruck.survey.errors import SurveyError
+from garbagetruck.survey.rounds.orders import Policy
+from garbagetruck.testing.buckets import ImaginedBucket
 from garbagetruck.testing.messages import ClusterError
+from garbagetruck.testing.stores import Records, UnmarkedStore
 
 SUBMIT_TIMEOUT_S = 60.0
 
@@ -48,102 +45,127 @@ def anchor_places(tables: Mapping[str, Any], root: Path) -> dict[str, Any]:
     return anchored
 
 
+@dataclass(frozen=True)
+class _TestPlan(Plan):
+    """A plan whose surveys take no time, write nothing into the place, and let a file go when its window ends."""
+
+    records: Records
+
+    @cached_property
+    @override
+    def policy(self) -> Policy:
+        return replace(Policy.of(self.declarations), search_every_ms=0)
+
+    @override
+    def describe(self) -> Openers:
+        real = super().describe()
+        return Openers(lambda: UnmarkedStore(real.store(), self.records, self.target), real.databases, lambda _: 0)
+
+
+@dataclass(frozen=True, slots=True)
+class _Taken:
+    """The last survey of a place."""
+
+    at_ms: int
+    event_index: int
+    """The cluster's last event before it."""
+    quiet_since_ms: int
+    """When the last survey was taken that followed an event."""
+
+
 class Rows:
     """Does for the test node, on request, what a real node does for its places in the background."""
 
-    def __init__(self, node: NodeParts, handlers: HandlerRegistry) -> None:
+    def __init__(self, node: NodeParts) -> None:
         self._node = node
-        self._handlers = handlers
-        self._began_s = time.monotonic()
-        self._leftovers: dict[tuple[str, str], Sequence[Entry]] = {}
-        """The entries of earlier tests that each declaration's database still has."""
+        self._machine = node.core.machine
         self._references = node.references
-        self._unaged_ms: Counter[tuple[str, str]] = Counter()
-        """The skipped time that each declaration's database has yet to learn of, because it could not be asked."""
+        self._references.places.adjust_plan = self._adjust_plan
+        self._records = Records()
+        self._without_trash: Collection[str] = ()
+        self._taken: dict[Surveyor, _Taken] = {}
+        self._surveying = asyncio.Lock()
 
-    async def adopt_places(self) -> None:
-        """Record the places as they are declared now, and end the others: a test changes its handlers on purpose."""
+    def _adjust_plan(self, plan: Plan) -> Plan:
+        declarations = plan.declarations
+        if plan.site.handler in self._without_trash:
+            declarations = tuple(replace(each, irreversible=True) for each in declarations)
+        return _TestPlan(plan.target, plan.site, declarations, plan.store, plan.databases, self._records)
+
+    async def adopt_places(self, without_trash: Collection[str]) -> None:
+        """Record the places as they are declared now, and end the others: a test changes its handlers on purpose.
+
+        `without_trash` has the `file` handlers that lack a trash only because they run in a test.
+        """
+        self._without_trash = without_trash
         await self._references.follow_links()
         for each in self._references.list_places():
             if not each.is_declared:
-                operation = EndPlace(self._node.gateway.entered_ms(), secrets.token_hex(16), "test", each.target)
+                now_ms = self._node.gateway.entered_ms()
+                operation = EndPlace(now_ms, secrets.token_hex(16), "test", each.target, each.handler, each.name)
                 await self._node.gateway.submit((operation,), timeout_s=SUBMIT_TIMEOUT_S)
         await self._references.record_all()
-        for each in self._list_declared():
-            if (each.handler, each.name) not in self._leftovers:
-                self._leftovers[each.handler, each.name] = await self._find_leftovers(each)
-                await self._forget_earlier_marks(each)
+        for surveyor in self._references.list_surveyors():
+            if surveyor not in self._taken and await asyncio.to_thread(_has_files, surveyor.plan):
+                await self._survey(surveyor)
 
-    async def forget_earlier_tests(self) -> None:
-        for key, entries in self._leftovers.items():
-            if entries:
-                with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the next `advance` tries again
-                    database, _ = self._references.get_database_and_files(*key)
-                    await call_database(database.forget_entries(entries))
-                    self._leftovers[key] = ()
-
-    async def lift_tombstones(self) -> None:
-        for each in self._list_declared():
-            with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the test may have dropped its database
-                database, _ = self._references.get_database_and_files(each.handler, each.name)
-                await call_database(database.lift_tombstones())
-
-    async def _forget_earlier_marks(self, place: PlaceFacts) -> None:
-        """This cannot wait for `advance`: a value that has a mark gets no second one when this test saves it."""
-        with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the migration may be still to come
-            database, _ = self._references.get_database_and_files(place.handler, place.name)
-            await call_database(database.forget_marks(self._leftovers[place.handler, place.name]))
-
-    async def _find_leftovers(self, place: PlaceFacts) -> Sequence[Entry]:
-        """Return the present entries, except those with which this test's setup has dropped files of its own."""
-        try:
-            database, files = self._references.get_database_and_files(place.handler, place.name)
-            entries = await call_database(database.list_entries())
-            age_ms_max = (time.monotonic() - self._began_s) * 1_000
-            return [
-                each
-                for each in entries
-                if each.age_ms > age_ms_max or not self._may_have_file(each.value, database.declaration, files)
-            ]
-        except RowsUnavailable, RowsUnknownError:
-            return ()  # the migration may be still to come
-
-    def _may_have_file(self, value: str, declaration: Declaration, files: DroppedFiles) -> bool:
-        """Return False if this test has no such file, as when its setup deletes the rows of an earlier test."""
-        cleanup = files.build_cleanup(value)
-        if cleanup is None:
-            return False
-        if self._node.core.machine.find_ownership(cleanup.target).owner is not None:
-            return True
-        if "://" not in declaration.place:
-            return os.path.lexists(declaration.place + declaration.to_path(value))
-        registered = self._handlers.find(cleanup.handler)
-        return registered is not None and not isinstance(registered.handler, Recorder)
-
-    def require_usable_places(self) -> None:
-        """Raise `ClusterError` if a place is declared so that no file in it could ever be cleaned."""
+    async def begin_advance(self) -> None:
+        """Survey each place, which the test may have changed. Raise `ClusterError` if one can never be cleaned."""
         for label, problem in self._references.list_configuration_problems():
             raise ClusterError(f"{label}: {problem}")
+        for surveyor in self._references.list_surveyors():
+            await self._survey(surveyor)
+        for place in self._references.list_places():
+            if place.rival:
+                raise ClusterError(f"{place.location} belongs to {place.rival}; give your tests a place of their own")
 
-    def list_stops_ms(self, start_ms: int, end_ms: int) -> list[int]:
-        """Return the cluster times at which an `advance` must stop, so that the files of dropped rows go within it.
+    async def survey_where_due(self, end_ms: int) -> bool:
+        """Take the surveys that are due now, in an `advance` that lasts until `end_ms`. Return False if none is."""
+        now_ms = self._node.ledger.clock_ms()
+        due = [each for each in self._references.list_surveyors() if self._find_next_ms(each, end_ms) <= now_ms]
+        for each in due:
+            await self._survey(each)
+        return bool(due)
 
-        By the first stop of each place, all of its present entries are due. The second leaves an orphan its grace.
-        """
-        stops = []
-        for each in self._list_declared():
-            stops.append(start_ms + each.undo_window_ms)
-            if namespace := self._node.core.machine.namespace(each.namespace):
-                stops.append(end_ms - namespace.cleanup.grace_ms_min)
+    def list_stops_ms(self, end_ms: int) -> list[int]:
+        """Return the time of each place's next survey, if that is within the `advance`."""
+        stops = (self._find_next_ms(each, end_ms) for each in self._references.list_surveyors())
         return [each for each in stops if each <= end_ms]
 
-    async def pass_time(self, skipped_ms: int) -> None:
-        for each in self._list_declared():
-            key = (each.handler, each.name)
-            self._unaged_ms[key] += skipped_ms
-            with contextlib.suppress(RowsUnavailable):  # the node warns of that when it next asks the database
-                await self._references.age(*key, self._unaged_ms[key])
-                del self._unaged_ms[key]
+    def _find_next_ms(self, surveyor: Surveyor, end_ms: int) -> int:
+        taken = self._taken.get(surveyor)
+        if taken is None:
+            return 0
+        report = surveyor.last_report
+        wanted_ms = end_ms
+        if self._machine.event_index > taken.event_index:
+            wanted_ms = 0
+        elif report and report.has_more:  # the end of a brake is no event, so each wait is twice as long
+            wanted_ms = min(2 * taken.at_ms - taken.quiet_since_ms, end_ms)
+        next_ms = max(surveyor.next_ms, wanted_ms, taken.at_ms + 1)
+        if report and report.next_search_ms is not None and report.next_search_ms > taken.at_ms:
+            return min(next_ms, report.next_search_ms)
+        return next_ms
 
-    def _list_declared(self) -> list[PlaceFacts]:
-        return [each for each in self._references.list_places() if each.is_declared]
+    async def _survey(self, surveyor: Surveyor) -> None:
+        async with self._surveying:
+            now_ms = self._node.ledger.clock_ms()
+            last = self._taken.get(surveyor)
+            event_index = self._machine.event_index
+            quiet_since_ms = last.quiet_since_ms if last and last.event_index == event_index else now_ms
+            self._taken[surveyor] = _Taken(now_ms, event_index, quiet_since_ms)
+            await self._imagine_objects(surveyor.plan)
+            await surveyor.survey(lambda: True)
+
+    async def _imagine_objects(self, plan: Plan) -> None:
+        store = plan.store.describe_place(plan.site.root.parameters, plan.site.folder)
+        if isinstance(store, ImaginedBucket):
+            tracked = await find_tracked(plan.target, self._machine, self._node.ledger)
+            with suppress(SurveyError):  # the survey reports it
+                await asyncio.to_thread(store.imagine, plan, {*tracked.leased, *tracked.ended})
+
+
+def _has_files(plan: Plan) -> bool:
+    with suppress(SurveyError), closing(plan.describe().store()) as store:
+        return any(True for _ in store.list_files())
+    return False

@@ -94,8 +94,6 @@ class Server:
                 node.crash(holder)
             case messages.Serve(is_open):
                 await node.set_api_port_open(is_open=is_open)
-            case messages.End():
-                await node.end_test()
             case messages.AskResults():
                 pass
             case _:

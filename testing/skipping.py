@@ -4,8 +4,8 @@
 - The clock stops at each deadline of the state machine, and all due cleanups finish before the next step. So events
   happen in the same order, and at the same cluster times, as they would in real time.
 - Replaying a month of heartbeats would take minutes. So the deadlines of live sessions are extended directly in the
-  state machine. So are those of cleanups that wait for the database of a place, whose answer would be the same every
-  five minutes. These are the only state changes that bypass the Raft log, which this node never replays.
+  state machine. So are those of cleanups that wait for a survey, which ends that wait itself. These are the only
+  state changes that bypass the Raft log, which this node never replays.
 """
 
 import asyncio
@@ -15,9 +15,8 @@ from typing import override
 from msgspec.structs import replace
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.records import EventType, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records import EventType, Resource, ResourceKey, ResourceState, SurveyedPlace
 from garbagetruck.cluster.machine.state import transitions
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.replication.clock import ClusterClock
@@ -46,6 +45,8 @@ OWN_WORKER_S_MAX = 20.0
 WORKER_S_MAX = 3.0
 """How long `advance` waits, in real time, for a worker in another process to connect."""
 WORKER_POLL_S = 0.005
+_PLACE_WAIT = "rows decide about"
+"""The words with which the gate of the places explains a postponement."""
 
 
 class Time:
@@ -133,6 +134,11 @@ class SkippingMachine(Machine):
         """Report every keep as old. An erasure would otherwise wait for a recent `keep_as`, while no time passes."""
         return None if super().find_keep_of_target_ms(namespace, target) is None else LONG_AGO_MS
 
+    @override
+    def surveys_of(self, target: str) -> SurveyedPlace:
+        """Overrule no rival. Not even `handler accept` lets a test take over the place of a real cluster."""
+        return replace(super().surveys_of(target), overruled="")
+
     def renew_sessions(self) -> None:
         """During `advance`, extend the deadline of each live session to one TTL past the end of the skipped time."""
         until_ms = self.until_ms
@@ -148,7 +154,7 @@ class SkippingMachine(Machine):
     def list_waits_for_places(self) -> set[tuple[ResourceKey, int]]:
         """Return the key and the due time of each resource whose cleanup a place has postponed."""
         state = self._state
-        waiting = (state.resources[key] for key, each in state.answers.rows.items() if is_wait_for_place(each.because))
+        waiting = (state.resources[key] for key, each in state.answers.rows.items() if _PLACE_WAIT in each.because)
         return {
             (each.key, each.due_ms)
             for each in waiting
@@ -203,29 +209,29 @@ class Skip:
         time = self._time
         end_ms = time.skipped_ms + duration_ms
         machine.until_ms = end_ms
-        row_stops_ms = self._rows.list_stops_ms(time.skipped_ms, end_ms)
         earlier_waits = machine.list_waits_for_places()  # the test may have removed their cause, so they end on time
         try:
+            await self._rows.begin_advance()
             wait_ms = WAIT_MS_MIN
             while True:
                 seen = machine.event_index
                 await self._run_due_work()
-                ask_again_ms = min((each for each in row_stops_ms if each > time.skipped_ms), default=end_ms)
-                machine.prolong_waits(machine.list_waits_for_places() - earlier_waits, ask_again_ms)
+                while await self._rows.survey_where_due(end_ms):
+                    await self._run_due_work()
+                machine.prolong_waits(machine.list_waits_for_places() - earlier_waits, end_ms)
                 wait_ms = WAIT_MS_MIN if machine.event_index > seen else 2 * wait_ms
-                next_ms = self._next_stop_ms(end_ms, wait_ms, row_stops_ms)
+                next_ms = self._next_stop_ms(end_ms, wait_ms)
                 if next_ms is None:
                     return
-                await self._rows.pass_time(next_ms - time.skipped_ms)
                 time.skipped_ms = next_ms
         finally:
             machine.until_ms = None
 
-    def _next_stop_ms(self, end_ms: int, wait_ms: int, row_stops_ms: Collection[int]) -> int | None:
+    def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
         """Return the cluster time to jump to next, or None if this `advance` is complete."""
         now_ms = self._time.skipped_ms
         deadline_ms = self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
-        stops = [end_ms, *row_stops_ms]
+        stops = [end_ms, *self._rows.list_stops_ms(end_ms)]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))
         stops += [
@@ -244,7 +250,6 @@ class Skip:
             await queue.probe()
             if machine.has_sweep_backlog():
                 continue
-            await self._node.references.catch_up()
             await self._wait_for_workers()
             await self._node.executor.run_until_idle()
             if not machine.has_sweep_backlog():

@@ -6,27 +6,37 @@ the files that `temp_dir` and `temp_file` have created in its other roots. Any o
 
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.references import PlaceCall
+from garbagetruck.survey.places.interface import PlaceStore
 from garbagetruck.testing.files import delete_file_or_folder, find_traces_at
-from garbagetruck.testing.handlers import Recorder
+from garbagetruck.testing.handlers import StoreStub
+from garbagetruck.testing.stores import PlainFolder, observe_file
 
 FOLDER_IDENTITY = "stub:directory"
 """An identity that ends like the one which the real handler gives to a folder."""
 
 
-class Folders(Recorder):
-    """A stub handler that records cleanups like `Recorder`, but really deletes the files and folders in its roots."""
+class Folders(StoreStub):
+    """A stub handler that records cleanups like `Recorder`, but really deletes the files and folders in its roots.
 
-    def __init__(self, default: Path) -> None:
+    The files that surveys delete are moved to `trash`, so that they can come back.
+    """
+
+    def __init__(self, default: Path, trash: Path) -> None:
         super().__init__("file")
         self.default = default
+        self._trash = trash
+        self._copies: dict[Path, Path] = {}
+        """Where each deleted file of a place is now."""
 
     def add_root(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -52,6 +62,8 @@ class Folders(Recorder):
     async def observe(self, parameters: Mapping[str, str]) -> str:
         """Tell a folder from a file, because no folder in a place may be deleted."""
         root = self._find_containing_root(parameters)
+        if root is not None and (file := observe_file(root / parameters["path"])):
+            return file
         identity = await super().observe(parameters)
         if identity != ABSENT and root is not None and _is_folder(root / parameters["path"]):
             return FOLDER_IDENTITY
@@ -64,17 +76,40 @@ class Folders(Recorder):
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         root = self._find_containing_root(call.parameters)
-        removed_bytes = None if root is None else _delete_if_inside_root(root, root / call.parameters["path"])
+        removed_bytes = None if root is None else self._delete(root, root / call.parameters["path"], call)
         return replace(await super().clean(call), removed_bytes=removed_bytes)
+
+    def _delete(self, root: Path, path: Path, call: CleanupCall) -> int:
+        """Delete `path` if it exists and really lies below `root`, and return the number of bytes that were removed."""
+        if copy := self._copies.pop(path, None):
+            copy.unlink()
+        is_within = root in path.parents and ".." not in path.parts and path.parent.resolve() == path.parent
+        if not (is_within and os.path.lexists(path)):
+            return 0
+        if isinstance(call, PlaceCall) and call.needs_undo and not call.is_final:
+            self._trash.mkdir(exist_ok=True)
+            self._copies[path] = path.copy(self._trash / secrets.token_hex(16), preserve_metadata=True)
+        return delete_file_or_folder(path, directories=True)
+
+    @override
+    def note_deletion(self, call: CleanupCall) -> None:
+        self._gone.add(call.target)
+
+    @override
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        return partial(PlainFolder, Path(root.get("root", self.default), folder), self._copies)
+
+    @override
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
+        return self._restore(Path(handle))
+
+    def _restore(self, path: Path) -> bool:
+        if os.path.lexists(path) or path not in self._copies:
+            return False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._copies.pop(path).move(path)
+        return True
 
 
 def _is_folder(path: Path) -> bool:
     return os.path.isdir(path) and not os.path.islink(path)  # noqa: PTH112, PTH114 - these raise no error
-
-
-def _delete_if_inside_root(root: Path, path: Path) -> int:
-    """Delete `path` if it exists and really lies below `root`, and return the number of bytes that were removed."""
-    is_within = root in path.parents and ".." not in path.parts and path.parent.resolve() == path.parent
-    if is_within and os.path.lexists(path):
-        return delete_file_or_folder(path, directories=True)
-    return 0

@@ -366,6 +366,7 @@ class NodeParts:
             has_caught_up=lambda: core.enrolment.registered,
             run_blocking=world.threads.run_blocking,
             boottime_ns=world.clocks.boottime_ns,
+            run_job=world.run_job,
         )
         self.executor = CleanupExecutor(
             node_id=identity.node_id,

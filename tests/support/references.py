@@ -1,7 +1,15 @@
-"""A real PostgreSQL with an application's database, ordinary roles, and the migration of its references.
+"""Applications whose rows hold files: one on SQLite and a folder, and databases on a real PostgreSQL.
+
+    def test_file_goes(cluster, tmp_path):  # `garbagetruck_cluster`
+        site = Site(tmp_path).declare(cluster)  # further keywords are options of the declaration
+        photo = site.upload()
+        cluster.advance("1h")
+        site.drop(photo)
+        cluster.advance("8d")
+        assert not photo.exists()
 
     with postgres_server() as server:  # or postgres_server(FOLDER_OF_PROGRAMS); share it between tests
-        async with application_database(server) as database:  # `photos` and `avatars`, migrated for PHOTOS
+        async with application_database(server) as database:  # `photos` and `avatars`, which CLEANER may read
             await database.application.execute("INSERT INTO photos (key) VALUES ('photos/1.jpg')")
             options = database.handler_options()  # for `make_sql_handler_factory`
             text = database.handler_toml(tmp_path)  # for a node's configuration, or `up --handlers`
@@ -13,15 +21,16 @@ import asyncio
 import os
 import secrets
 import shutil
+import sqlite3
 import tempfile
-from contextlib import asynccontextmanager, contextmanager
+import uuid
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import asyncpg
 import tomlkit
 
-from garbagetruck.cluster.handlers.sql.references.migration import format_migration, format_removal
-from garbagetruck.cluster.handlers.sql.references.options import read_declarations
+from garbagetruck.cluster.handlers.sql.declarations import read_declarations
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres, beside_python
 from tests import programs
 
@@ -38,11 +47,65 @@ CREATE TABLE photos (
 );
 CREATE TABLE avatars (id bigserial PRIMARY KEY, key text);
 """
-PHOTOS = {
-    "place": "s3://media/photos/",
-    "columns": ["photos.key", "avatars.key"],
-    "pending": {"photos": "state = 'pending'"},
-}
+PHOTOS = {"place": "s3://media/photos/", "columns": ["photos.key", "avatars.key"]}
+SITE_TABLES = """
+CREATE TABLE photos (id INTEGER PRIMARY KEY, key TEXT);
+CREATE TABLE posts (id INTEGER PRIMARY KEY, body TEXT);
+"""
+
+
+class Site:
+    """An application in `folder`. `photos.key` names the files in `media`, and `posts.body` can mention them."""
+
+    def __init__(self, folder, tables=SITE_TABLES):
+        self.root = Path(folder).resolve() / "files"
+        self.media = self.root / "media"
+        self.media.mkdir(parents=True)
+        self.database = self.root.with_name("app.db")
+        with closing(sqlite3.connect(self.database)) as connection:
+            connection.executescript(tables)
+
+    def handlers(self, **options):
+        """The tables of a real `file` handler with a trash, and of the `sql` handler, with options for its place."""
+        declaration = {"place": str(self.media), "columns": ["photos.key"]} | options
+        return {
+            "file": {"kind": "file", "roots": [str(self.root)], "trash": "7d"},
+            HANDLER: {"kind": "sql", "dsn": f"sqlite:{self.database}", "references": {"media": declaration}},
+        }
+
+    def declare(self, cluster, **options):
+        """Give `handlers` to a cluster that skips time."""
+        for name, table in self.handlers(**options).items():
+            cluster.handle(name, **table)
+        return self
+
+    def run(self, sql, *arguments):
+        with closing(sqlite3.connect(self.database, autocommit=True)) as connection:
+            return connection.execute(sql, arguments).fetchall()
+
+    def write(self, name=None, content=b"photo"):
+        """Create a file without a row. Its default name cannot occur by chance."""
+        file = self.media / (name or f"{uuid.uuid4().hex}.jpg")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(content)
+        return file
+
+    def upload(self, name=None, content=b"photo"):
+        file = self.write(name, content)
+        self.save(file)
+        return file
+
+    def key_of(self, file):
+        return file.relative_to(self.media).as_posix()
+
+    def save(self, file):
+        self.run("INSERT INTO photos (key) VALUES (?)", self.key_of(file))
+
+    def drop(self, file):
+        self.run("DELETE FROM photos WHERE key = ?", self.key_of(file))
+
+    def mention(self, file):
+        self.run("INSERT INTO posts (body) VALUES (?)", f'<img src="/media/{self.key_of(file)}">')
 
 
 @contextmanager
@@ -76,14 +139,6 @@ class ApplicationDatabase:
     @property
     def declarations(self):
         return read_declarations(HANDLER, self.references)
-
-    @property
-    def migration(self):
-        return format_migration(self.declarations, CLEANER)
-
-    @property
-    def removal(self):
-        return format_removal(self.declarations)
 
     def dsn(self, role=CLEANER, port=None):
         """The address with its password. `port` is that of a proxy."""
@@ -129,7 +184,7 @@ async def _as_superuser(server):
         await connection.close()
 
 
-async def create_database(server, references=None, *, tables=TABLES, migrate=True):
+async def create_database(server, references=None, *, tables=TABLES):
     """Create a database that lasts as long as its server. `references` has each declaration's options, by name."""
     database = ApplicationDatabase(server, f"app_{secrets.token_hex(6)}", references or {"photos": PHOTOS})
     async with _as_superuser(server) as admin:
@@ -142,17 +197,16 @@ async def create_database(server, references=None, *, tables=TABLES, migrate=Tru
     async with database.connect(OWNER) as owner:
         await owner.execute(
             f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO {APPLICATION};"
+            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO {CLEANER};"
             f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON SEQUENCES TO {APPLICATION}; {tables}"
         )
-        if migrate:
-            await owner.execute(database.migration)
     return database
 
 
 @asynccontextmanager
-async def application_database(server, references=None, *, tables=TABLES, migrate=True):
+async def application_database(server, references=None, *, tables=TABLES):
     """Like `create_database`, with a connection for each role. The database is dropped afterwards."""
-    database = await create_database(server, references, tables=tables, migrate=migrate)
+    database = await create_database(server, references, tables=tables)
     try:
         async with (
             database.connect(OWNER) as database.owner,

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from typing import NamedTuple
 
 from garbagetruck.base.references import Declaration
@@ -15,17 +16,23 @@ lazy from garbagetruck.survey.rounds.asking import find_naming_columns
 lazy from garbagetruck.survey.rounds.running import run_round
 
 
+def _measure_ms(began_ns: int) -> int:
+    return (time.monotonic_ns() - began_ns) // NS_PER_MS
+
+
 class Openers(NamedTuple):
     store: Callable[[], PlaceStore]
     databases: Sequence[Callable[[], Database]]
     """One for each declaration."""
+    measure_ms: Callable[[int], int] = _measure_ms
+    """Returns the time since a monotonic time. In a test cluster, none passes during a survey."""
 
 
 def take_round(openers: Openers, order: Order, began_ns: int) -> Report | RivalError:
     """`began_ns` is the monotonic time at `order.began_ms`."""
     with _open(openers) as (store, databases):
         try:
-            return run_round(order, store, databases, lambda: (time.monotonic_ns() - began_ns) // NS_PER_MS)
+            return run_round(order, store, databases, partial(openers.measure_ms, began_ns))
         except RivalError as rival:
             return rival
 

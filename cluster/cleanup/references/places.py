@@ -10,7 +10,7 @@ This module performs no I/O.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
@@ -105,6 +105,8 @@ class Places:
         self._routes: dict[str, Route] = {}
         """The paths to which the symbolic links in a declared path lead, by that path."""
         self._plans: dict[str, Plan] = {}
+        self.adjust_plan: Callable[[Plan], Plan] = lambda plan: plan
+        """`garbagetruck.testing` replaces this, before any place is declared."""
         self.handlers_changed = asyncio.Event()
         self.has_declarations = any(list_declarations(registry.handlers))
         self.recorded = machine.follow_recorded_places()
@@ -174,7 +176,8 @@ class Places:
         store = site and self._find_store(site)
         assert site and store, "a place without a problem must have a store"
         declarations = tuple(each.declaration for each in own if each.declaration)
-        return Plan(place.target, site, declarations, store, tuple(each.database for each in own if each.database))
+        databases = tuple(each.database for each in own if each.database)
+        return self.adjust_plan(Plan(place.target, site, declarations, store, databases))
 
     def _find_store(self, site: Site) -> HoldsPlaces | None:
         registered = self._registry.find(site.handler)

@@ -1,60 +1,156 @@
-"""An application's test sees the file of a deleted row go, without waiting."""
+"""An application's test sees the file of a deleted row go and come back, without waiting."""
 
-import asyncio
-from contextlib import nullcontext
+import sqlite3
+from contextlib import closing, nullcontext
 
-import psycopg
 import pytest
 
 import garbagetruck
 from garbagetruck.testing import ClusterError
-from tests.support.references import APPLICATION, OWNER, PHOTOS, create_database, postgres_server
+from tests.support.references import Site
 
-IN_FOLDER = PHOTOS | {"place": "/any/photos/", "prefix": "photos/"}
-
-
-@pytest.fixture(scope="module")
-def server():
-    with postgres_server() as server:
-        yield server
+IN_BUCKET = "s3://media/photos/"
 
 
 @pytest.fixture
-def declare(cluster, server, monkeypatch):
-    def declare(declaration, **changes):
-        database = asyncio.run(create_database(server, {"photos": declaration}))
-        monkeypatch.setenv("APP_DSN", database.dsn())
-        cluster.handle("app", kind="sql", dsn={"env": "APP_DSN"}, references={"photos": declaration | changes})
-        return database
-
-    return declare
+def site(tmp_path):
+    return Site(tmp_path)
 
 
-def upload(database, folder):
-    folder.mkdir(exist_ok=True)
-    with garbagetruck.temp_file(folder) as photo:
-        database.run("INSERT INTO photos (key) VALUES ($1)", f"photos/{photo.path.name}")
-    return photo.path
+def declare_alone(cluster, site, **options):
+    """Declare the place without a real handler for its store."""
+    cluster.handle("app", **site.handlers(**options)["app"])
 
 
-@pytest.mark.parametrize("root", ["relative", "tmp_path", "real handler"])
-def test_file_of_a_deleted_row_goes_when_its_undo_window_is_over(cluster, declare, tmp_path, root):
-    folder = (cluster.root if root == "relative" else tmp_path) / "photos"
-    database = declare(IN_FOLDER, place="photos/" if root == "relative" else folder)
-    if root == "real handler":
-        cluster.handle("file", kind="file", roots=[tmp_path])
-    photo = upload(database, folder)
+def count_entries(truck):
+    return truck.status().nodes[0].applied_index
+
+
+@pytest.fixture(params=["relative", "tmp_path", "real handler", "real handler with a trash", "function"])
+def store(request, cluster, site):
+    if request.param == "relative":
+        site.media = cluster.root / "media"
+        declare_alone(cluster, site, place="media/")
+    elif request.param == "real handler with a trash":
+        site.declare(cluster)
+    else:
+        declare_alone(cluster, site)
+    if request.param == "real handler":
+        cluster.handle("file", kind="file", roots=[site.root])
+    if request.param == "function":
+        cluster.handle("file", lambda task: (site.media / task.path.rpartition("/")[2]).unlink())
+    return request.param
+
+
+def test_file_of_a_deleted_row_goes_when_its_undo_window_is_over(cluster, site, store):
+    photo = site.upload()
+    other = site.upload()
     cluster.advance("30d")
-    database.run("DELETE FROM photos")
-    cluster.advance("6d")
+    site.drop(photo)
+    cluster.advance("7d")
     assert photo.exists()
-    cluster.advance("2d")
+    cluster.advance("3s")
+    assert (photo.exists(), other.exists()) == (False, True)
+
+    site.save(photo)
+    cluster.advance("1h")
+    assert photo.exists() == (store not in ("real handler", "function"))
+
+
+def test_a_year_takes_only_a_few_surveys(cluster, truck, site):
+    dropped, mentioned = site.upload(), site.upload()
+    site.declare(cluster)
+    site.mention(mentioned)
+    site.run("DELETE FROM photos")
+    with garbagetruck.temp_file(site.media) as unsaved:
+        pass
+    before = count_entries(truck)
+    cluster.advance("365d")
+    assert count_entries(truck) - before < 60
+    assert (dropped.exists(), mentioned.exists(), unsaved.path.exists()) == (False, True, True)
+
+
+def test_paused_place_takes_only_a_few_surveys(cluster, truck, site):
+    photo = site.upload()
+    site.declare(cluster)
+    site.drop(photo)
+    truck.cleanups.pause()
+    before = count_entries(truck)
+    cluster.advance("365d")
+    assert count_entries(truck) - before < 60
+    assert photo.exists()
+    truck.cleanups.resume()
+    cluster.advance("1m")
     assert not photo.exists()
 
 
+def test_file_follows_a_row_that_a_cleanup_deletes_within_the_advance(cluster, truck, site):
+    photo = site.upload()
+    site.declare(cluster)
+    cluster.handle("rows", lambda _: site.drop(photo))
+    truck.acquire("draft", ttl="10d", cleanup="rows:id=1")
+    cluster.advance("17d2h")
+    assert not photo.exists()
+
+
+def test_row_that_comes_and_goes_between_two_surveys_leaves_its_file(cluster, site):
+    site.declare(cluster)
+    photo = site.upload()
+    site.drop(photo)
+    cluster.advance("30d")
+    assert photo.exists()
+
+
+def test_row_that_is_saved_in_a_block_is_seen_without_an_advance(cluster, site, store):
+    site.media.mkdir(exist_ok=True)
+    with garbagetruck.temp_file(site.media) as photo:
+        site.save(photo.path)
+    site.drop(photo.path)
+    cluster.advance("8d")
+    assert not photo.path.exists()
+
+
+def test_only_committed_rows_count(cluster, site):
+    photo = site.upload()
+    site.declare(cluster)
+    with closing(sqlite3.connect(site.database)) as connection:
+        connection.execute("DELETE FROM photos")
+        cluster.advance("30d")
+        assert photo.exists()
+        connection.commit()
+    cluster.advance("8d")
+    assert not photo.exists()
+
+
+@pytest.mark.parametrize("has_function", [False, True])
+def test_leased_object_goes_without_a_real_handler(cluster, site, has_function):
+    if has_function:
+        cluster.handle("s3", lambda _: None)
+    declare_alone(cluster, site, place=IN_BUCKET)
+    with garbagetruck.temp_file(IN_BUCKET) as photo:
+        site.run("INSERT INTO photos (key) VALUES (?)", photo.key)
+    site.run("DELETE FROM photos")
+    cluster.advance("6d")
+    assert cluster.cleanups == []
+    cluster.advance("2d")
+    assert [each.parameters for each in cluster.cleanups] == [{"bucket": "media", "key": photo.key}]
+
+
+@pytest.mark.parametrize("start", ["photos/", IN_BUCKET])
+def test_object_that_only_a_row_names_goes_and_comes_back(cluster, site, start):
+    name = "5f0c2a7e9b1d4c3a8e6f.jpg"
+    declare_alone(cluster, site, place=IN_BUCKET)
+    for deletions in (1, 2):
+        site.run("INSERT INTO photos (key) VALUES (?), ('elsewhere/a.jpg')", start + name)
+        cluster.advance("1h")
+        site.run("DELETE FROM photos")
+        cluster.advance("8d")
+        assert cluster.cleaned == [IN_BUCKET + name] * deletions
+
+
 @pytest.mark.parametrize("origin", ["argument", "environment"])
-def test_i19_no_file_of_a_place_falls_back(cluster, declare, monkeypatch, origin):
-    declare(IN_FOLDER, place="photos/")
+def test_i19_no_file_of_a_place_falls_back(cluster, site, monkeypatch, origin):
+    declare_alone(cluster, site, place="photos/")
     folder = cluster.root / "photos"
     folder.mkdir()
     monkeypatch.setenv("GARBAGETRUCK_DIR", str(folder))
@@ -68,38 +164,7 @@ def test_i19_no_file_of_a_place_falls_back(cluster, declare, monkeypatch, origin
         assert elsewhere.lease is None
 
 
-def test_object_goes_within_one_advance_and_its_tombstone_in_another(cluster, declare):
-    database = declare(PHOTOS)
-    with garbagetruck.temp_file("s3://media/photos/") as photo:
-        database.run("INSERT INTO photos (key) VALUES ($1)", photo.key)
-    database.run("DELETE FROM photos")
-    cluster.advance("8d")
-    assert [each.parameters for each in cluster.cleanups] == [{"bucket": "media", "key": photo.key}]
-    cluster.advance("1d")
-    assert database.run("SELECT value FROM garbagetruck.tombstones", role=OWNER) == []
-
-
-@pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_open_transaction_is_not_asked_about_all_month(cluster, declare, end):
-    database = declare(IN_FOLDER, place="photos/")
-    folder = cluster.root / "photos"
-    folder.mkdir()
-    with psycopg.connect(database.dsn(APPLICATION)) as connection:
-        with garbagetruck.temp_file(folder) as photo:
-            connection.execute("INSERT INTO photos (key) VALUES (%s)", [f"photos/{photo.path.name}"])
-        with garbagetruck.connect_sync() as truck:
-            before = truck.status().nodes[0].applied_index
-            cluster.advance("30d")
-            assert truck.status().nodes[0].applied_index - before < 100
-            (waiting,) = truck.resources.list()
-            assert "still open" in truck.resources.explain(waiting.name).summary
-            getattr(connection, end)()
-            cluster.advance("6m")
-            assert not list(truck.resources.list())
-    assert photo.path.exists() == (end == "commit")
-
-
-def test_place_in_no_root_fails_the_test(cluster, declare):
-    declare(IN_FOLDER)
-    with pytest.raises(ClusterError, match=r"references\.photos: /any/photos/ is in no root"):
+def test_place_in_no_root_fails_the_test(cluster, site):
+    declare_alone(cluster, site, place="/any/photos/")
+    with pytest.raises(ClusterError, match=r"references\.media: /any/photos/ is in no root"):
         cluster.advance("1m")
