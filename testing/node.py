@@ -6,7 +6,7 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -25,7 +25,8 @@ from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, FleetSettings
-from garbagetruck.cluster.machine.records.operations import SetFleetBrake
+from garbagetruck.cluster.machine.records.operations import ForwardedOperation, SetFleetBrake
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.compose import Tuning, build_api_server
@@ -93,6 +94,8 @@ class TestNode(Node):
         assert isinstance(self.core.machine, SkippingMachine)
         self.machine = self.core.machine
         self._rows = Rows(self)
+        self._submit = self.gateway.submit
+        self.gateway.submit = self._submit_and_survey  # type: ignore[method-assign]  # nothing else sees every call
         self.worker_calls = _AnyWorker(self.worker_calls, self._handlers)
 
     def _load_settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
@@ -154,6 +157,15 @@ class TestNode(Node):
     @override
     def _watch_places(self) -> None:
         """Run nothing in the background, because files must go only during `advance`. See `Rows`."""
+
+    async def _submit_and_survey(
+        self, operations: Sequence[ForwardedOperation], *, timeout_s: float
+    ) -> Sequence[Outcome]:
+        seen = self.machine.event_index
+        outcomes = await self._submit(operations, timeout_s=timeout_s)
+        if self.machine.until_ms is None:
+            await self._rows.survey_after_uploads(seen)
+        return outcomes
 
     async def set_api_port_open(self, *, is_open: bool) -> None:
         if is_open and self._api is None:

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any, override
 
 from garbagetruck.cluster.cleanup.references.jobs import Openers
+from garbagetruck.cluster.cleanup.references.naming import list_files
 from garbagetruck.cluster.cleanup.references.plans import Plan
 from garbagetruck.cluster.cleanup.references.surveyor import Surveyor
 from garbagetruck.cluster.cleanup.references.tracked import find_tracked
+from garbagetruck.cluster.machine.records import EventType, Resource
 from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.survey.errors import SurveyError
@@ -107,6 +109,19 @@ class Rows:
         await self._references.record_all()
         for surveyor in self._references.list_surveyors():
             if surveyor not in self._taken and await asyncio.to_thread(_has_files, surveyor.plan):
+                await self._survey(surveyor)
+
+    async def survey_after_uploads(self, event_index: int) -> None:
+        """Survey each place in which a lease has ended after this event.
+
+        So a test need not advance between an upload and the deletion of its row.
+        """
+        for surveyor in self._references.list_surveyors():
+            events = self._machine.events_after(event_index, self._machine.event_index - event_index)
+            orphanings = (each for each in events if each.type is EventType.RESOURCE_ORPHANED)
+            found = (self._machine.resource(each.namespace, each.resource) for each in orphanings)
+            orphans = (each for each in found if isinstance(each, Resource))
+            if any(list_files(each.cleanups_left, surveyor.plan.target) for each in orphans):
                 await self._survey(surveyor)
 
     async def begin_advance(self) -> None:

@@ -62,6 +62,9 @@ class Site:
         self.media = self.root / "media"
         self.media.mkdir(parents=True)
         self.database = self.root.with_name("app.db")
+        self.dsn_file = self.root.with_name("app.dsn")
+        self.dsn_file.write_text(f"sqlite:{self.database}")
+        self.dsn_file.chmod(0o600)
         with closing(sqlite3.connect(self.database)) as connection:
             connection.executescript(tables)
 
@@ -70,7 +73,7 @@ class Site:
         declaration = {"place": str(self.media), "columns": ["photos.key"]} | options
         return {
             "file": {"kind": "file", "roots": [str(self.root)], "trash": "7d"},
-            HANDLER: {"kind": "sql", "dsn": f"sqlite:{self.database}", "references": {"media": declaration}},
+            HANDLER: {"kind": "sql", "dsn": {"file": str(self.dsn_file)}, "references": {"media": declaration}},
         }
 
     def declare(self, cluster, **options):
