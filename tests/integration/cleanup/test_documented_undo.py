@@ -23,7 +23,7 @@ PREPARE_BUCKET, UNDO_OBJECTS = (each.commands for each in pages.blocks(PAGE) if 
 (ERASE_VERSIONS,) = (
     each.commands for each in pages.blocks("docs/reference/handlers/s3.md") if each.heading == "Versions"
 )
-PREPARE_TABLE, PURGE_ROWS, UNDO_ROWS, _ = blocks(PAGE, "sql")
+PREPARE_TABLE, PURGE_ROWS, UNDO_ROWS = blocks(PAGE, "sql")
 ODD_KEYS = ("tmp/a b", 'tmp/it\'s "$HOME"', "tmp/größe+1%20&<")
 
 
