@@ -148,7 +148,7 @@ async def warn_that_rows_still_decide(truck: Truck, name: str) -> None:
         story = await truck.resources.explain(name)
         is_permanent = story.resource is None or bool(story.resource.kept_by)
         for each in () if is_permanent else story.rows:
-            may_have_row = each.is_held or each.pending_columns or each.problem  # a folder in a place has none
+            may_have_row = each.is_held or each.undo_left_ms is not None or each.problem  # a folder in a place has none
             if may_have_row and not (each.is_folder or each.is_excepted):
                 print_note(
                     f"Warning: rows hold the files of {printable(each.place)}, so {printable(each.target)} is still"

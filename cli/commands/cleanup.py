@@ -21,7 +21,6 @@ from garbagetruck.base.moments import Moment
 from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.base.references import PlacePreview
 from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
@@ -82,6 +81,7 @@ from garbagetruck.client import (
     Listing,
     Page,
     PendingCleanup,
+    PlacePreview,
     Resource,
     ResourceState,
     Story,

@@ -35,6 +35,8 @@ def _describe_handler_problem(row: Fields) -> str | None:
         return "breaker open"
     if any(each["blocked_because"] for each in row["places"]):
         return "a place is blocked"
+    if any(each["needs_approval"] for each in row["places"]):
+        return "needs an approval"
     if row["absent_host_count"]:
         return f"no worker on {counted(row['absent_host_count'], 'host')}"
     return "no worker" if row["waiting_for_worker"] else None
@@ -70,7 +72,7 @@ ACCEPTED_COLUMNS = (
 
 @command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
 def list_(invocation: Invocation) -> None:
-    """List handlers, their workers and their waiting cleanups."""
+    """List handlers, their workers, their waiting cleanups and their places."""
     handlers, sees_all = run_with_client(invocation, read_handlers)
     rows: list[Fields] = [
         {key: value if sees_all or key in PUBLIC else None for key, value in to_json(each).items()} for each in handlers
@@ -81,7 +83,7 @@ def list_(invocation: Invocation) -> None:
     elif invocation.output in {Output.TABLE, Output.WIDE}:
         _print_detail_table(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
         _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
-        handler_places.print_places(invocation, rows)
+        handler_places.print_places(invocation, handlers)
         for row in rows:
             if row["waiting_for_worker"]:
                 list_command = format_inline_command(
@@ -103,14 +105,21 @@ def accept_moved_stores(
     The cluster records the locations and statements that the nodes have now. Existing resources are cleaned with them,
     and kept things stay protected at a new location. All voters that are up must see the same.
 
-    If a declaration of references was removed, the command names its place, ends it, and keeps what is tracked there.
-    If a declaration was only renamed, its place goes on under the new name.
+    If a declaration of references was removed, the command names it and ends it. With the last declaration of a place,
+    it keeps what is tracked there. If nothing has changed, but another cluster owns a place, it takes that place over.
     """
-    ending = run_with_client(invocation, lambda truck: _print_changes(truck, handlers))
-    invocation.confirm(
-        f"The cleanups of {', '.join(handlers)} will delete as they are configured now, even for existing resources."
+    listed = [each for each in run_with_client(invocation, _list_if_possible) if each.name in handlers]
+    ending, takeovers = _print_changes(listed)
+    if takeovers:
+        invocation.confirm("This cluster will delete files that another cluster has owned.")
+    else:
+        names = ", ".join(handlers)
+        invocation.confirm(
+            f"The cleanups of {names} will delete as they are configured now, even for existing resources."
+        )
+    accepted = run_with_client(
+        invocation, lambda truck: truck.cleanups.accept_stores(*handlers, end_places=ending, take_over=takeovers)
     )
-    accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers, end_places=ending))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for line in (line for each in accepted for line in handler_places.describe_accepted_places(each)):
         print_note(line)
@@ -121,21 +130,30 @@ def accept_moved_stores(
         )
 
 
-async def _print_changes(truck: Truck, names: Sequence[str]) -> list[str]:
-    """Print what `handler accept` is about to accept, and return the targets of the places that it said will end."""
+async def _list_if_possible(truck: Truck) -> Sequence[Handler]:
     try:
-        handlers = await truck.handlers()
+        return await truck.handlers()
     except GarbageTruckError:
-        return []  # The cluster refuses to end a place that was not shown.
-    ending = []
-    for each in (each for each in handlers if each.name in names):
-        if each.disabled_because:
-            print_note(f"{each.name}: {each.disabled_because}")
-        for place in each.places:
-            if place.removed:
-                print_note(handler_places.describe_ending(place))
-                ending.append(place.target)
-    return ending
+        return ()  # The cluster neither ends nor takes over a place that was not shown.
+
+
+def _print_changes(handlers: Sequence[Handler]) -> tuple[list[str], dict[str, str]]:
+    """Print what is about to be accepted. Return the targets whose declarations end, and the rivals to overrule."""
+    disabled = [each for each in handlers if each.disabled_because]
+    places = [each for handler in handlers for each in handler.places]
+    removed = [each for each in places if each.removed]
+    contested = {each.target: each for each in places if each.rival and not each.removed}
+    for handler in disabled:
+        print_note(f"{handler.name}: {handler.disabled_because}")
+    for place in removed:
+        print_note(handler_places.describe_ending(place))
+    if disabled or removed:  # Whoever means to accept a change must not take a place over by the way.
+        for place in contested.values():
+            print_note(f"{place.location} belongs to another cluster, and that stays so: {place.rival}.")
+        return [each.target for each in removed], {}
+    for place in contested.values():
+        print_note(handler_places.describe_takeover(place))
+    return [], {target: place.rival for target, place in contested.items()}
 
 
 @command(app, "approve", MUTATION, CONFIRMATION, examples=["garbagetruck handler approve app"])
@@ -143,10 +161,10 @@ def approve(
     invocation: Invocation,
     handler: Annotated[str, typer.Argument(metavar="HANDLER", description="Name of an sql handler.")],
 ) -> None:
-    """Confirm that many rows were deleted on purpose, so that their files may go.
+    """Show what has surprised the surveys of a handler's places, and approve it.
 
-    The command shows the values that rows have dropped beyond rows_max, and any wait after tables were created again.
-    It approves only what it has shown. Each file still stays for its undo window.
+    That may be more files without rows than rows_max allows, many more rows without files, or deleted files whose short
+    names rows have again. The command approves only what it has shown. Each file still stays for its undo window.
     """
     handler_places.approve_places(invocation, handler)
 

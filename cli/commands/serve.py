@@ -2,6 +2,8 @@
 
 import os
 import secrets
+import time
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +19,7 @@ from garbagetruck.cli.commands.config import (
     load_settings_or_exit,
 )
 from garbagetruck.cli.output.render import fail
+lazy from garbagetruck.cli.commands.first_surveys import tell_of_first_surveys
 lazy from garbagetruck.cluster.config.tables import MEMBERS_MAX
 lazy from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
 lazy from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
@@ -153,7 +156,8 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
     the terminal stops the cluster, and the next `up` continues with its data.
 
     It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and
-    `host` for files on a worker's disk.
+    `host` for files on a worker's disk. If --handlers declares a place whose files rows hold, it prints what the first
+    survey finds there.
     """
     for root in map(str, file_root or ()):
         if is_list_of_folders(root):
@@ -177,7 +181,9 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
         check_grants_file(grants)
     if options.tls:
         ensure_certificates(data_dir / TLS_FOLDER, tls_client or [])
-    raise typer.Exit(up(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
+    is_open = grants is None and access in ("", "off")  # otherwise our own calls would count as refused
+    reporter = partial(tell_of_first_surveys, since_s=time.time()) if handlers and is_open else None
+    raise typer.Exit(up(options, new_cluster_id=f"up-{secrets.token_hex(8)}", reporter=reporter))
 
 
 def _find_free_base_port(nodes: int) -> int:

@@ -11,6 +11,7 @@ import typer
 
 from garbagetruck.base.commands import decode_words, format_words
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.place_wording import merge_declarations
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.space import Space, merge_space_reports
@@ -22,6 +23,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.locating import print_owner_of_path
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import add_full_commands, complete_words, iter_connection_flags
+from garbagetruck.cli.output.places import format_place
 from garbagetruck.cli.output.render import (
     Column,
     format_local_time,
@@ -91,6 +93,7 @@ def status(
             lines = (
                 _format_headline(shown, found),
                 *_format_summary_lines(shown),
+                *_format_places(found),
                 *_format_free_space_and_quorum(found),
                 *access,
             )
@@ -165,6 +168,14 @@ def _format_summary_lines(shown: shapes.Fields) -> Iterator[str]:
             sizes += f", {counted(unknown, 'cleanup')} of unknown size"
         yield f"removed: {sizes}"
     yield f"keeps: {_describe_keep_statistics(shown['keeps'])}"
+
+
+def _format_places(found: ClusterStatus) -> Iterator[str]:
+    places = merge_declarations(found.places)
+    for each in places[:NOTICES_SHOWN_MAX]:
+        yield from format_place(each)
+    if len(places) > NOTICES_SHOWN_MAX:
+        yield f"places: -o json shows {len(places) - NOTICES_SHOWN_MAX} more"
 
 
 def _format_free_space_and_quorum(found: ClusterStatus) -> Iterator[str]:

@@ -48,6 +48,9 @@ def print_report(invocation: Invocation, items: Sequence[Item], *, dry_run: bool
         elif invocation.output in {Output.TABLE, Output.WIDE}:
             lines = _describe_success(invocation, each, dry_run=dry_run, cancels=cancels)
             print_data("\n".join(map(printable, lines)))
+        for target in each.erasure.targets if each.erasure and not cancels else ():
+            if target.mention:
+                print_note(f"Note: {_name_target(target)}: {target.mention}. That does not stop an erasure.")
     if len(items) > 1:
         states = Counter(each.state.replace("_", " ") for each in items)
         print_note(f"{counted(len(items), 'thing')}: {', '.join(f'{n:,} {state}' for state, n in states.items())}.")

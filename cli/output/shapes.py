@@ -19,7 +19,6 @@ from typing import Any, get_args, get_origin
 from garbagetruck import client
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
-from garbagetruck.base.references import PlacePreview
 from garbagetruck.base.units import MIB
 from garbagetruck.base.waits import PERMANENT, Wait
 from garbagetruck.cli.output.render import format_local_time
@@ -116,9 +115,9 @@ SHAPES: Mapping[type, Shape] = {
     client.ExpectedEnd: Shape(null_if_empty="at_ms", only_if_set="asks_first", moment=_format_with_milliseconds),
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
     client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token places"),
-    PlacePreview: Shape(null_if_empty="problem"),
+    client.PlacePreview: Shape(null_if_empty="problem"),
     client.Story: Shape(null_if_empty="embargo_until_ms", only_if_set="owner is_by_target rows"),
-    client.FileRows: Shape(null_if_empty="problem"),
+    client.FileRows: Shape(null_if_empty="problem standing mentioned_in"),
     client.Obstacle: Shape(null_if_empty="until_ms"),
     client.Event: Shape(only_if_set=EVERY_KEY),
     client.History: Shape(left_out="rows next_page_token", moment=_format_with_milliseconds),
@@ -126,7 +125,7 @@ SHAPES: Mapping[type, Shape] = {
     client.HistoryGap: Shape(moment=_format_with_milliseconds),
     client.Namespace: Shape(renamed={"name": "namespace"}, null_if_empty="pause_reason"),
     client.Handler: Shape(null_if_empty="name kind disabled_because"),
-    client.HandlerPlace: Shape(null_if_empty="target blocked_because"),
+    client.HandlerPlace: Shape(null_if_empty="target blocked_because namespace rival"),
     client.Worker: Shape(null_if_empty="name host grant"),
     client.ClusterStatus: Shape(
         renamed={"leader_id": "leader"},
@@ -216,7 +215,8 @@ def _converter_for_type(hint: Any) -> Callable[[Any], object] | None:
             return None
         return lambda value: None if value is None else inner(value)
     if origin is Mapping:
-        return dict
+        of_value = _converter_for_type(get_args(hint)[1])
+        return dict if of_value is None else lambda items: {key: of_value(each) for key, each in items.items()}
     if hint is bytes:
         return bytes.hex
     if issubclass(hint, StrEnum):

@@ -52,7 +52,7 @@ class Thing(msgspec.Struct, gc=False):
     import_line: bytes = b""
     """The thing's line for the import file. It is stored only if it cannot be rebuilt from the name alone."""
     is_in_place: bool = False
-    """True if the thing lies in a place whose files rows hold, so that the cluster has asked the database about it."""
+    """True if the thing lies in a place whose files rows hold, so that the cluster's surveys decide about it."""
     is_held_by_rows: bool = False
 
     def mark_used(self, kind: ThingClass = ThingClass.REFERENCED) -> None:

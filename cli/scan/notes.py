@@ -42,7 +42,7 @@ def generate_scan_result_notes(comparison: Comparison, *, has_references: bool) 
         yield "Note: a file also counts as young if it was recently copied, moved, linked, or given a new owner or mode"
     if in_places := sum(each.is_in_place for each in inventory.things.values()):
         held = sum(each.is_held_by_rows for each in inventory.things.values())
-        yield f"Note: the database was asked about {counted(in_places, 'thing')} in places, and rows hold {held:,}"
+        yield f"Note: rows decide about {counted(in_places, 'thing')} in places, and held {held:,} at the last survey"
     if not has_references:
         yield f"Note: without references, the things reported as unexplained may still be in use; {GIVE_REFERENCES}"
     if inventory.refused:

@@ -4,9 +4,11 @@ Only the cluster knows the places. Until it has named one, the missing reference
 are reported instead of any other, such as a cluster that is down.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from garbagetruck.cli.scan.inventory import Inventory
 from garbagetruck.client import Inspection
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -43,3 +45,21 @@ class OnlyPlaces:
             self.has_seen_place |= isinstance(error, GarbageTruckError) and "place" in error.metadata
             self.require_place()
             raise
+
+
+def describe_possible_thumbnail(inventory: Inventory) -> str:
+    """Return a warning if an unexplained file is named after one that rows hold, as a thumbnail is, or else ""."""
+    held = {_take_stem(each.name): each.name for each in inventory.things.values() if each.is_held_by_rows}
+    for _, thing in inventory.unexplained_things():
+        name = thing.name.rpartition("/")[2]
+        starts = (name[: each.start()] for each in re.finditer(r"(?<=.)([._@-]|$)", name))
+        if original := next(filter(None, map(held.get, starts)), ""):
+            return (
+                f"{thing.name!r} may be made from {original!r}, which rows hold; give --database, so that the scan"
+                " recognizes thumbnails"
+            )
+    return ""
+
+
+def _take_stem(path: str) -> str:
+    return path.rpartition("/")[2].rsplit(".", 1)[0]

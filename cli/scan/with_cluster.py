@@ -22,7 +22,7 @@ from garbagetruck.cli.scan.import_file import exit_if_in_doubt, write_import_fil
 from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
 from garbagetruck.cli.scan.inventory import Inventory
 from garbagetruck.cli.scan.objects import Objects
-from garbagetruck.cli.scan.only_places import OnlyPlaces, OutsidePlacesError
+from garbagetruck.cli.scan.only_places import OnlyPlaces, OutsidePlacesError, describe_possible_thumbnail
 from garbagetruck.cli.scan.progress import Advance, show_count
 from garbagetruck.cli.scan.request import Request, check_import_file
 from garbagetruck.cli.scan.running import run_and_capture
@@ -98,6 +98,8 @@ class _Scan:
         inventory = comparison.inventory
         has_references = request.has_lists or _has_only_places(inventory)
         doubts = guards.find_reasons_to_distrust_scan(inventory) if has_references else {}
+        if not request.has_lists:
+            add_doubt(doubts, Doubt.UNVERIFIED, describe_possible_thumbnail(inventory))
         self._add_doubts_about_sources(doubts, comparison)
         fields = report.build_report_fields(inventory) | self._build_fields_of_warnings(doubts, trials)
         report.print_report(self._invocation.output, fields)
@@ -236,5 +238,5 @@ def _demand_references_outside(places: OnlyPlaces) -> Iterator[None]:
 
 
 def _has_only_places(inventory: Inventory) -> bool:
-    """Return True if the database has been asked about everything that the scan has found."""
+    """Return True if rows decide about everything that the scan has found."""
     return bool(inventory.things) and all(each.is_in_place for each in inventory.things.values())

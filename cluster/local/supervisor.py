@@ -20,7 +20,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
@@ -124,8 +124,18 @@ EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 
+Reporter = Callable[[str, Callable[[str], None]], Coroutine[None, None, None]]
+"""Runs once the nodes are ready, until `up` ends. It gets their endpoints, and a function that prints a message."""
 
-def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, err: TextIO | None = None) -> int:
+
+def up(
+    options: UpOptions,
+    *,
+    new_cluster_id: str,
+    out: TextIO | None = None,
+    err: TextIO | None = None,
+    reporter: Reporter | None = None,
+) -> int:
     """Run a cluster in the foreground until SIGINT, SIGTERM or SIGHUP, and return the exit code.
 
     When all nodes are ready, one line that starts with `ready` is printed to `out`. Everything else is printed to
@@ -150,6 +160,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     err=err,
                     greeting=greeting,
                     refresh=partial(layout.update_handlers_file_copy, cluster.folder, options),
+                    reporter=reporter,
                 )
                 code = asyncio.run(supervisor.run())
                 _release_file_roots(cluster.nodes[0])
@@ -237,6 +248,7 @@ class Supervisor:
     command: Callable[[LocalNode], Sequence[str]] = build_serve_command
     greeting: str = ""
     refresh: Callable[[], None] = lambda: None
+    reporter: Reporter | None = None
 
     def __post_init__(self) -> None:
         self._children = {node.id: _Child(node) for node in self.cluster.nodes if not layout.was_removed(node)}
@@ -253,6 +265,7 @@ class Supervisor:
             # A closing terminal may send SIGHUP twice, so a second one must not kill the nodes.
             loop.add_signal_handler(signal.SIGHUP, self._stop.set)
         watchers: list[asyncio.Task[None]] = []
+        reporting: asyncio.Task[None] | None = None
         try:
             for child in self._children.values():
                 await self._start_node(child, bootstrap=child.node.bootstrap)
@@ -265,6 +278,8 @@ class Supervisor:
                 return EXIT_FAILED
             if not self._stop.is_set():
                 self._announce_ready()
+                if self.reporter:
+                    reporting = loop.create_task(self.reporter(self._format_endpoints(), self._print_message))
             while not self._stop.is_set():
                 with contextlib.suppress(OSError):  # an editor may be replacing the handlers file
                     self.refresh()
@@ -272,10 +287,15 @@ class Supervisor:
             return EXIT_DONE
         finally:
             self._stop.set()
+            if reporting:
+                reporting.cancel()
             await self._stop_all()
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 loop.remove_signal_handler(number)
             await asyncio.gather(*watchers)
+            if reporting:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await reporting
 
     def _on_signal(self) -> None:
         """Begin a graceful stop on the first SIGINT or SIGTERM, and kill the nodes on the second."""
@@ -329,7 +349,7 @@ class Supervisor:
         nodes = [child.node for child in self._children.values()]
         line = (
             f"ready {len(nodes)} nodes of cluster {self.cluster.cluster_id};"
-            f" endpoints {','.join(node.api for node in nodes)}; dashboard http://{nodes[0].http}/"
+            f" endpoints {self._format_endpoints()}; dashboard http://{nodes[0].http}/"
         )
         if nodes[0].tls:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
@@ -340,6 +360,9 @@ class Supervisor:
         if self.greeting:
             self._print_message(self.greeting)
         print(line, file=self.out, flush=True)
+
+    def _format_endpoints(self) -> str:
+        return ",".join(child.node.api for child in self._children.values())
 
     async def _watch_node(self, child: _Child) -> None:
         """Report when a node exits. With `restart`, start it again, with a backoff while it keeps failing."""

@@ -34,11 +34,9 @@ class WarningReason(StrEnum):
     PLACE_NOT_DECLARED = "place_not_declared"
     """The cluster has recorded a place that the node's configuration lacks, or declares for another location."""
     PLACE_BLOCKED = "place_blocked"
-    """The node cannot tell which files of a place are held by rows, for example because a trigger is missing."""
-    TABLES_REBUILT = "tables_rebuilt"
-    """The tables of a place were created again, so nothing is deleted there for the undo window."""
+    """Nothing is deleted in a place, for example because its surveys fail, or because its store has no undo."""
     APPROVAL_NEEDED = "approval_needed"
-    """Rows have dropped more values than `rows_max`, and their files wait for `handler approve`."""
+    """A survey has found a surprise, which waits for `handler approve`."""
     OTHER = "other"
 
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 from itertools import batched
 from pathlib import Path
 
+from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
 from garbagetruck.base.files import create_file
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.exits import Exit
@@ -107,3 +108,6 @@ class DatabaseScan:
         except OSError as error:
             fail(f"{file} was not written: {error.strerror}; specify another path for --declare")
         print_note(f"Wrote {counted(len(look.columns), 'column')} to {file}. Read its comments before you use it.")
+        print_note(
+            f"Next: to have these files cleaned, run {format_inline(PROGRAM, 'up', *flag_words('--handlers', file))}."
+        )

@@ -14,7 +14,7 @@ from garbagetruck.survey.places.interface import Skipped
 from garbagetruck.survey.rules.files import Files
 
 LIST = Source("(a list)")
-HELD = Source("(the cluster's handler)")
+HELD = Source("(the cluster's survey)")
 
 _CLASSES = frozendict(
     {

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from garbagetruck.base.commands import PROGRAM, decode_words, format_words
+from garbagetruck.base.place_wording import merge_declarations
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import HOUR_MS
@@ -81,8 +82,8 @@ NOTICES = {
         "Some orphans stay, because they contain something kept",
         "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
     ),
-    Wait.PLACE: ("Cleanups wait in a place", ""),
-    Wait.APPROVAL: ("Many rows were deleted", "Their files stay until somebody approves."),
+    Wait.PLACE: ("Nothing is deleted in a place", ""),
+    Wait.APPROVAL: ("A place needs an approval", "The command shows what waits, and asks before it approves."),
     Wait.NOT_YET: ("Some cleanups are postponed", ""),
     Wait.ERASURE: ("Erasures are waiting", "Their things are not erased yet, and nobody can lease or keep them."),
     "finds_nothing": (
@@ -329,6 +330,7 @@ async def now(visit: Visit) -> Context:
     return {
         "status": status,
         "roots": roots,
+        "places": merge_declarations(status.places),
         "problems": found,
         "overdue": late,
         "worst": min(ranked, key=_severity_sort_key, default=None),
@@ -403,7 +405,7 @@ async def cleanups(visit: Visit) -> Context:
 
 
 async def _preview_places(visit: Visit, namespaces: ListPart, within_ms: int) -> list[Any]:
-    """Return what deleted rows will hand over in each place. The lists skip a namespace that has no resource."""
+    """Return which files without rows will go in each place. The lists skip a namespace that has no resource."""
     places: dict[str, Any] = {}
     for name, _ in namespaces.rows[:PREVIEWED_NAMESPACES_MAX]:
         fields = {"namespace": name, "within_ms": within_ms, "with_timers": True, "page_size": 1}
@@ -452,7 +454,7 @@ def _describe_handler_status(handler: Any) -> tuple[str, str]:
         (any(each.contested for each in handler.workers), "host id used twice", "warn"),
         (handler.breaker_open, "breaker open", "warn"),
         (any(each.blocked_because for each in handler.places), "a place is blocked", "warn"),
-        (any(each.awaiting_approval for each in handler.places), "needs an approval", "warn"),
+        (any(each.needs_approval for each in handler.places), "needs an approval", "warn"),
         (handler.kind == "worker" and not handler.worker_count, "no worker", "warn" if handler.waiting else "note"),
         (handler.waiting_for_worker, "lacks workers", "warn"),
     )

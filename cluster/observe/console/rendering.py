@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 lazy import jinja2  # Most nodes never render a page.
 
-from garbagetruck.base import history, wording
+from garbagetruck.base import history, place_wording, wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
@@ -47,7 +47,7 @@ def get_template_environment() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals.update(link=build_url, resource_link=build_resource_url)
+    environment.globals.update(link=build_url, resource_link=build_resource_url, place_wording=place_wording)
     environment.globals.update(Wait=Wait, REPEATED=REPEATED, wait_words={each: each.words for each in Wait})
     environment.filters.update(
         number="{:,}".format,
