@@ -209,6 +209,7 @@ class Attempt:
         self._may_delete = False
         """True while the handler may delete: from the start of `clean` until it returns, times out or is cancelled."""
         self._sighted: tuple[int, int] | None = None
+        self._is_in_place = False
         self._needs_undo = False
         self._report: ReportCleanup | None = None
 
@@ -237,10 +238,11 @@ class Attempt:
             return True
         return False
 
-    def build_observe_call(self) -> ObserveCall:
-        """Build the request to inspect the target."""
+    def build_observe_call(self, is_in_place: Callable[[str], bool] | None = None) -> ObserveCall:
+        """Build the request to inspect the target. `is_in_place` is `Gate.is_in_place`."""
+        self._is_in_place = is_in_place is not None and is_in_place(self._spec.target)
         if not self._resource.erasure_id:
-            return ObserveCall(parameters=self.parameters, witness=self._witness)
+            return ObserveCall(parameters=self.parameters, witness=self._witness, is_in_place=self._is_in_place)
         has_existed = partial(_has_existed, self._resource, self._context.ledger)
         return ObserveCall(parameters=self.parameters, witness=self._witness, is_final=True, has_existed=has_existed)
 
@@ -483,7 +485,9 @@ class Attempt:
         if self._tally is not None:
             make_call = partial(RowBatchCall, tally=self._tally)
         elif count_removable and (removable := count_removable(spec.target.rpartition("/")[0])) is not None:
-            make_call = partial(PlaceCall, folders_removable=removable, needs_undo=self._needs_undo)
+            make_call = partial(
+                PlaceCall, folders_removable=removable, is_in_place=self._is_in_place, needs_undo=self._needs_undo
+            )
         return make_call(
             cluster_id=cluster_id,
             namespace=resource.namespace,

@@ -89,8 +89,10 @@ class Pipeline:
                 to_call.append(attempt)
             else:
                 self._enqueue_for_step(attempt, self._claim)
+        gate = self._gate
+        is_in_place = gate.is_in_place if gate is not None and gate.has_places() else None
         call_handler = partial(
-            observe_all, [each.handler for each in to_call], [each.build_observe_call() for each in to_call]
+            observe_all, [each.handler for each in to_call], [each.build_observe_call(is_in_place) for each in to_call]
         )
         await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 

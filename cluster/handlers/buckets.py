@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from garbagetruck.base.object_stores import ObjectStore
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 BUCKETS_MAX = 100
@@ -52,6 +52,11 @@ class Location:
     def contains_key(self, key: str) -> bool:
         """Return True if `key` equals this object's key, or starts with this prefix."""
         return key.startswith(self.key) if self.is_prefix else key == self.key
+
+
+def wait_for_undo(problem: str) -> CleanupResult:
+    """Return the result of a `PlaceCall` whose bucket has lost its undo since the last survey."""
+    return CleanupResult.accepted(f"the deletion could not be undone, because {problem}", put_off=True, untouched=True)
 
 
 # -- The operator's prefixes -------------------------------------------------------------------------------------------

@@ -44,6 +44,8 @@ class ObserveCall(msgspec.Struct, frozen=True, kw_only=True):
     """Returns True if the cluster knows that an erased target was there at some time. It may be slow."""
     asks_only_existence: bool = False
     """True if no cleanup follows, so that the handler does not ask its application whether the target must stay."""
+    is_in_place: bool = False
+    """True if the target lies in a place, so that the cleanup will get a `PlaceCall` that says so too (I19)."""
 
 
 class Observation(msgspec.Struct, frozen=True):

@@ -48,5 +48,7 @@ class PlaceCall(CleanupCall):
 
     folders_removable: int
     """How many of the folders above the target, from the nearest one upwards, may be removed once they are empty."""
+    is_in_place: bool = False
+    """True if the target lies in a place. Only an erasure deletes its old versions then."""
     needs_undo: bool = False
     """True if the target must go only in a way that `bring_back` can undo. Where that is impossible, it waits."""

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 
 from garbagetruck.survey.errors import Failure, SurveyError
-from garbagetruck.survey.places.interface import Skipped, is_internal_file
+from garbagetruck.survey.places.interface import MARK, Skipped, is_internal_file
 from garbagetruck.survey.places.lister import ListedObject, Lister, Page
 from garbagetruck.survey.rules.files import File
 
@@ -32,27 +32,35 @@ class BucketPlace:
         """An object's key is this, followed by its path."""
         self.url = f"{lister.store.url_start}{bucket}/{self.prefix}"
         self.skipped: list[Skipped] = []
+        self.marked: list[str] = []
+        """The prefixes below the place's own in which the latest listing has passed a `MARK`."""
         self._warn = warn
 
     def list_files(self) -> Iterator[File]:
         self.skipped = []
         for each in self.list_objects():
-            path = each.key.removeprefix(self.prefix)
             if each.key.endswith("/"):
-                self.skipped.append(Skipped(path or each.key, "an object that is named like a folder"))
-                continue
-            modified_s = math.inf if each.modified_s is None else each.modified_s
-            yield File(path, each.size or 0, modified_s, modified_s, _compute_version(each))
+                name = each.key.removeprefix(self.prefix) or each.key
+                self.skipped.append(Skipped(name, "an object that is named like a folder"))
+            else:
+                yield self.describe_file(each)
+
+    def describe_file(self, listed: ListedObject) -> File:
+        size, version = identify_object(listed)
+        modified_s = math.inf if listed.modified_s is None else listed.modified_s
+        return File(listed.key.removeprefix(self.prefix), size, modified_s, modified_s, version)
 
     def list_linked(self) -> set[str]:
         return set()
 
     def list_objects(self) -> Iterator[ListedObject]:
         """Yield the objects as the store describes them, but no folder, folder marker or object of GarbageTruck's."""
+        self.marked = []
         for each in self._list_keys(self.prefix, PAGE_KEYS_MAX):
-            is_marker = each.size == 0 and each.key.endswith(MARKER_ENDINGS)
-            if not (each.is_folder or is_marker or is_internal_file(each.key)):
+            if _is_users_object(each):
                 yield each
+            elif each.key.endswith(f"/{MARK}") and each.key != self.prefix + MARK:
+                self.marked.append(each.key.removesuffix(MARK))
 
     def find_object(self, key: str) -> ListedObject | None:
         """Fetch the object with this key, or else the first object under `key/`. Return None if there is neither.
@@ -98,7 +106,22 @@ def explain_failed_listing(place: str, error: SurveyError) -> SurveyError:
     return SurveyError(error.failure, f"cannot list {place}: {problem}", error.remedy)
 
 
-def _compute_version(listed: ListedObject) -> int:
-    """The time counts too, because an object that is uploaded again with the same bytes may keep its ETag."""
-    digest = hashlib.blake2b(f"{listed.etag} {listed.modified_s}".encode(), digest_size=8).digest()
-    return int.from_bytes(digest, signed=True)
+def identify_object(listed: ListedObject) -> tuple[int, int]:
+    """Return an object's size and version, which are the same whichever request has described it.
+
+    The time counts too, because an object that is uploaded again with the same bytes may keep its ETag. Some answers
+    quote the ETag, and some have only whole seconds.
+    """
+    second = None if listed.modified_s is None else math.floor(listed.modified_s)
+    digest = hashlib.blake2b(f"{listed.etag.strip('"')} {second}".encode(), digest_size=8).digest()
+    return listed.size or 0, int.from_bytes(digest, signed=True)
+
+
+def is_file(listed: ListedObject) -> bool:
+    """Return True if a listing of files includes such an object."""
+    return _is_users_object(listed) and not listed.key.endswith("/")
+
+
+def _is_users_object(listed: ListedObject) -> bool:
+    is_marker = listed.size == 0 and listed.key.endswith(MARKER_ENDINGS)
+    return not (listed.is_folder or is_marker or is_internal_file(listed.key))

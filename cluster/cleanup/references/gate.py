@@ -79,6 +79,9 @@ class Gate:
     def has_places(self) -> bool:
         return self._places.has_declarations or bool(self._places.recorded)
 
+    def is_in_place(self, target: str) -> bool:
+        return any(is_within(target, each) for place in self._places.list_all() for each in place.guarded)
+
     def count_removable_folders(self, folder: str) -> int | None:
         """Return how many folders, from this one upwards, are neither a place nor around one. None if all are so."""
         guarded = [each for place in self._places.list_all() for each in place.guarded]

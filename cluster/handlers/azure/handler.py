@@ -23,7 +23,6 @@ from garbagetruck.cluster.handlers.azure.contents import Contents
 from garbagetruck.cluster.handlers.azure.errors import AzureError
 from garbagetruck.cluster.handlers.azure.neighbours import Neighbours
 from garbagetruck.cluster.handlers.azure.options import parse_location
-from garbagetruck.cluster.handlers.azure.thread import LoopThread
 from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
@@ -39,6 +38,7 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     Store,
 )
+from garbagetruck.cluster.handlers.loop_thread import LoopThread
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 
 if TYPE_CHECKING:

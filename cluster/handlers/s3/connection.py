@@ -13,6 +13,7 @@ runs on one event loop.
 import asyncio
 import base64
 import hashlib
+import io
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -59,6 +60,7 @@ _OPERATIONS = {
     "delete_object": ("DELETE", ""),
     "delete_objects": ("POST", "delete"),
     "get_bucket_versioning": ("GET", "versioning"),
+    "get_object": ("GET", ""),
     "get_object_legal_hold": ("GET", "legal-hold"),
     "get_object_retention": ("GET", "retention"),
     "head_bucket": ("HEAD", ""),
@@ -93,6 +95,8 @@ class Answer:
     """The text of each direct child of the XML root element, by tag name."""
     entries: defaultdict[str, list[Fields]] = field(default_factory=lambda: defaultdict(list))
     """The direct children of the XML root element, grouped by tag name. Each is a dict of its own children's texts."""
+    body: bytes = b""
+    """The content of an object that was read."""
 
     @property
     def is_delete_marker(self) -> bool:
@@ -190,9 +194,13 @@ class StoreConnection:
             headers["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         try:
             signed = await self._authorize(bucket, method, url, headers, body)
-            sent = self._session.request(method, url, headers=signed, data=body or None, allow_redirects=False)
+            data = io.BytesIO(body) if body else None  # aiohttp warns of large bytes
+            sent = self._session.request(method, url, headers=signed, data=data, allow_redirects=False)
             async with sent as response:
-                answer = _parse_response(response, await response.read())
+                content = await response.read()
+                if operation == "get_object" and response.status == HTTPStatus.OK:
+                    return Answer(response.status, response.headers, {}, body=content)
+                answer = _parse_response(response, content)
         except (aiohttp.ClientError, OSError, ET.ParseError, ValueError, LookupError) as error:
             # The text of a `ClientResponseError` may echo a token, so it is not shown.
             detail = "no HTTP" if isinstance(error, aiohttp.ClientResponseError) else error

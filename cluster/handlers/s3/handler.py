@@ -9,7 +9,8 @@ The operator's `fence` option chooses how a late deletion is kept from removing 
 - `none`: an object that is re-created between the comparison and the deletion is lost.
 
 Unfinished uploads are always fenced, because they are aborted by id, and ids are never reused. An erasure deletes all
-versions by id, whatever the fence: see `erasure`.
+versions by id, whatever the fence: see `erasure`. In a place whose files rows hold, nothing else deletes a version, so
+`version` works like `etag` there (I19).
 
 Invariants:
 
@@ -24,7 +25,7 @@ This module does not use botocore directly.
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import ClassVar, override
@@ -35,13 +36,14 @@ from garbagetruck.base.object_stores import S3
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import build_identity_changed_error, interface
-from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix
+from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix, wait_for_undo
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
     NOT_USED,
     GroupHandler,
     NotStarted,
     OnAnswer,
+    clean_if_permitted,
     open_call_task_group,
     run_in_two_phases,
 )
@@ -54,6 +56,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
+from garbagetruck.cluster.handlers.references import NotBroughtBackError, PlaceCall
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.environment import Bundle, find_ignored_variables
 from garbagetruck.cluster.handlers.s3.erasure import Deleter, Eraser
@@ -66,10 +69,13 @@ from garbagetruck.cluster.handlers.s3.options import (
     describe_stores,
     parse_location,
 )
+from garbagetruck.cluster.handlers.s3.place_client import open_place
 from garbagetruck.cluster.handlers.s3.remains import Remains
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal, fail_if_still_listed
 from garbagetruck.cluster.handlers.s3.rights_check import RightsCheck
 from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.undo import Undo
+lazy from garbagetruck.survey.places.interface import PlaceStore
 
 _log = structlog.get_logger(__name__)
 
@@ -106,8 +112,10 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         self._store = Store(self._connection, options.fence)
         ordinary = Deleter.build(self._connection, self._store, options)
         self._probes = ordinary.probes
-        self._batch_requests = ordinary.batch_requests
-        self._locks = ordinary.locks
+        self._ordinary = ordinary
+        self._hiding = Deleter.build(self._connection, Store(self._connection, "etag"), options)
+        """What deletes in a place if the fence is `version`."""
+        self._undo = Undo(self._connection, options)
         self._looks = ordinary.looks
         self._eraser = Eraser(self._connection, options, ordinary, self._find_fence_problem)
         self._remains = Remains(self._store, options.fence)
@@ -192,12 +200,18 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
     async def inspect_target(self, call: ObserveCall) -> Observation:
         if call.is_final:
             return await self._observe_erasure(call)
+        if self._spares_versions(call):
+            listing = self._hiding.looks.list_before_claim(call.parameters, Prefetched())
+            return await self._observe(call.parameters, _mark_unfenced(listing))
         return await self._observe(call.parameters, self._looks.list_before_claim(call.parameters, Prefetched()))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         if call.is_final:
             return await self._erase(call)
+        if self._spares_versions(call):
+            listing = self._hiding.looks.list_before_deletion(call.parameters, Prefetched(), call.identity)
+            return await self._clean(call, _mark_unfenced(listing))
         return await self._clean(call, self._looks.list_before_deletion(call.parameters, Prefetched(), call.identity))
 
     @override
@@ -205,8 +219,8 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         ordinary = []
         async with open_call_task_group(answer) as start:
             for position, call in enumerate(calls):
-                if call.is_final:
-                    start(position, partial(self._observe_erasure, call))
+                if call.is_final or self._spares_versions(call):
+                    start(position, partial(self.inspect_target, call))
                 else:
                     ordinary.append(position)
             if ordinary:
@@ -217,8 +231,8 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         ordinary = []
         async with open_call_task_group(answer) as start:
             for position, call in enumerate(calls):
-                if call.is_final:
-                    start(position, partial(self._erase_if_permitted, call))
+                if call.is_final or self._spares_versions(call):
+                    start(position, partial(clean_if_permitted, self, call))
                 else:
                     ordinary.append(position)
             if ordinary:
@@ -232,16 +246,30 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         except StoreError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        """See `HoldsPlaces`."""
+        return partial(open_place, self._options, self._bundle, root["bucket"], folder)
+
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
+        """See `HoldsPlaces`. The handle is a version id."""
+        try:
+            return await self._undo.bring_back(parse_location(parameters, self._options.buckets), handle, may_proceed)
+        except StoreError as error:
+            raise NotBroughtBackError(str(error)) from error
+
+    def _spares_versions(self, call: ObserveCall | CleanupCall) -> bool:
+        """Return True if the fence would destroy versions in a place."""
+        is_in_place = isinstance(call, (ObserveCall, PlaceCall)) and call.is_in_place
+        return is_in_place and self._options.fence == "version"
+
+    def _choose_deleter(self, listing: Contents) -> Deleter:
+        return self._hiding if listing.is_unfenced else self._ordinary
+
     async def _observe_erasure(self, call: ObserveCall) -> Observation:
         try:
             return await self._eraser.observe(parse_location(call.parameters, self._options.buckets), call.has_existed)
         except StoreError as error:
             raise await self._explain_failed_observation(call.parameters, error) from error
-
-    async def _erase_if_permitted(self, call: CleanupCall) -> CleanupResult:
-        if not call.may_proceed():
-            raise NotStarted(NOT_USED)
-        return await self._erase(call)
 
     async def _erase(self, call: CleanupCall) -> CleanupResult:
         place = parse_location(call.parameters, self._options.buckets)
@@ -285,12 +313,13 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
             listing = await pending_listing
         except StoreError as error:
             raise await self._explain_failed_observation(parameters, error) from error
-        await self._locks.raise_if_locked(listing.place, listing.identity)
+        deleter = self._choose_deleter(listing)
+        await deleter.locks.raise_if_locked(listing.place, listing.identity)
         is_size_known = listing.found and listing.is_complete and not listing.uploads
-        if is_size_known and self._store.deletion_frees_space(listing.place.bucket):
-            return Observation(listing.identity, sum(each.size for each in listing.found))
+        if is_size_known and deleter.store.deletion_frees_space(listing.place.bucket):
+            return Observation(listing.identity, sum(each.size for each in listing.found), sighted=listing.sighted)
         # A cleanup deletes only what this listing has, so after an empty one no request can arrive late.
-        return Observation(listing.identity, is_fenced=listing.identity == ABSENT)
+        return Observation(listing.identity, is_fenced=listing.identity == ABSENT, sighted=listing.sighted)
 
     async def _explain_failed_observation(
         self, parameters: Mapping[str, str], error: StoreError
@@ -308,14 +337,13 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
             listing = await pending_listing
             if listing.identity != call.identity:
                 return build_identity_changed_error(call.identity, listing.identity).result(untouched=True)
-            if listing.found:
-                fence_problem = await self._find_fence_problem(listing.place)
-                if fence_problem is not None:
-                    return CleanupResult.failed(fence_problem, untouched=True)
+            if listing.found and (refusal := await self._refuse_unsafe_deletion(call, listing)) is not None:
+                return refusal
         except StoreError as error:
             return error.to_untouched_result()
-        removal = Removal(self._store, self._batch_requests, self._locks, listing.place, call)
-        result = await removal.run(listing, by_version=self._options.fence == "version")
+        deleter = self._choose_deleter(listing)
+        removal = Removal(deleter.store, deleter.batch_requests, deleter.locks, listing.place, call)
+        result = await removal.run(listing, by_version=deleter.fence == "version")
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._verify_prefix_deleted(listing) or result
             if result.verdict is Verdict.FAILED:
@@ -329,6 +357,15 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
             )
             result = replace(result, error=note)
         return replace(result, removed_bytes=removal.removed_bytes)
+
+    async def _refuse_unsafe_deletion(self, call: CleanupCall, listing: Contents) -> CleanupResult | None:
+        """Return a result if the deletion would lack its undo or its fence. Raise `StoreError`."""
+        place = listing.place
+        needs_undo = isinstance(call, PlaceCall) and call.needs_undo
+        if needs_undo and (no_undo := await self._undo.find_problem(place.bucket, place.key)):
+            return wait_for_undo(no_undo)
+        no_fence = None if listing.is_unfenced else await self._find_fence_problem(place)
+        return None if no_fence is None else CleanupResult.failed(no_fence, untouched=True)
 
     def _fail_without_progress(self, call: CleanupCall, result: CleanupResult) -> CleanupResult | None:
         """Return a failure if a cleanup goes on although its previous attempt saw the same objects.
@@ -442,6 +479,10 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         except StoreError as error:
             return error
         return None if unfenced is None else UnfencedError(unfenced)
+
+
+async def _mark_unfenced(pending_listing: Awaitable[Contents]) -> Contents:
+    return replace(await pending_listing, is_unfenced=True)
 
 
 def _renumber(answer: OnAnswer, positions: Sequence[int]) -> OnAnswer:

@@ -35,6 +35,7 @@ from garbagetruck.cluster.handlers.s3.store import (
 )
 from garbagetruck.cluster.handlers.services import RETRY_DELAY_S_MIN
 from garbagetruck.cluster.handlers.settings import UNFENCED
+from garbagetruck.survey.places.bucket import identify_object
 
 REQUESTS_IN_FLIGHT_MAX = 8
 """The maximum number of concurrent requests for one cleanup attempt."""
@@ -58,6 +59,14 @@ class Contents:
     uploads: tuple[Upload, ...]
     is_complete: bool
     """False if the listing was truncated, so that more objects or uploads may exist."""
+    is_unfenced: bool = False
+    """True if these objects are deleted without the handler's fence."""
+
+    @property
+    def sighted(self) -> tuple[int, int] | None:
+        """See `Observation.sighted`."""
+        current = [each for each in self.found if each.is_latest and not each.is_marker]
+        return identify_object(current[0].describe()) if current and not self.place.is_prefix else None
 
     @property
     def is_empty(self) -> bool:
@@ -76,7 +85,8 @@ class Contents:
         lines += [f"u {each.key!r} {each.upload_id}" for each in self.uploads]
         digest = hashlib.blake2b("\n".join(sorted(lines)).encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
         more = "" if self.is_complete else " and more"
-        unfenced = UNFENCED if any(each.version_id == NULL_VERSION for each in self.found) else ""
+        has_reusable_id = any(each.version_id == NULL_VERSION for each in self.found)
+        unfenced = UNFENCED if self.is_unfenced or has_reusable_id else ""
         return f"{unfenced}{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
 
 

@@ -27,6 +27,7 @@ _RIGHT_OF_OPERATION = {
     "abort_multipart_upload": Right.ABORT_UPLOAD,
     "delete_object": Right.DELETE,
     "get_bucket_versioning": Right.READ_VERSIONING,
+    "get_object": Right.READ,
     "list_generations": Right.LIST,
     "list_multipart_uploads": Right.LIST_UPLOADS,
     "list_object_versions": Right.LIST_VERSIONS,

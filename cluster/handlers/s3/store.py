@@ -37,6 +37,7 @@ from garbagetruck.cluster.handlers.s3.errors import (
     parse_error_response,
 )
 from garbagetruck.cluster.handlers.s3.options import Fence, Place
+from garbagetruck.survey.places.lister import ListedObject
 
 PAGE_MAX = 1_000
 """The maximum number of entries requested per page of a listing.
@@ -92,6 +93,11 @@ class ObjectVersion:
     is_latest: bool = True
     is_marker: bool = False
     """True if this version is an S3 delete marker."""
+
+    def describe(self) -> ListedObject:
+        """Return the object as a survey knows it."""
+        modified_s = _parse_whole_seconds(self.modified)
+        return ListedObject(self.key, self.size, None if math.isnan(modified_s) else modified_s, self.etag)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -170,6 +176,29 @@ class Store:
         if more or not self._is_seaweedfs or not await self._may_have_delete_markers(bucket):
             return found, more
         return await self._collect_entries("list_object_versions", _parse_current_objects, limit, bucket, prefix=prefix)
+
+    async def list_current_page(
+        self, bucket: str, prefix: str, size: int, markers: Fields
+    ) -> tuple[list[ObjectVersion], Fields]:
+        """Return a page of what `_list_current_objects` lists, and the markers of the next one, if there is one."""
+        arguments = {"prefix": prefix, "max-keys": str(size)} | markers
+        needs_versions = "key-marker" in markers
+        if not needs_versions:
+            page = await self._fetch_page("list_objects_v2", bucket, arguments)
+            self._detect_store_product(page.headers)
+            needs_versions = self._is_seaweedfs and not markers and bool(await self.get_versioning_status(bucket))
+        if needs_versions:
+            page = await self._fetch_page("list_object_versions", bucket, arguments)
+            _require_plain_next_key(page)
+        return _parse_current_objects(page), _find_next_markers("the listing", page, arguments)
+
+    async def iter_versions(self, bucket: str, prefix: str) -> AsyncGenerator[list[ObjectVersion]]:
+        """Yield all versions and delete markers with this prefix, page by page. A key's newest data comes first."""
+        arguments = {"prefix": prefix, "max-keys": str(PAGE_MAX)}
+        async with aclosing(self._iter_pages("list_object_versions", bucket, arguments)) as pages:
+            async for page in pages:
+                _require_plain_next_key(page)
+                yield check_keys_have_prefix(prefix, "list_object_versions", _parse_all_versions(page))
 
     async def _may_have_delete_markers(self, bucket: str) -> bool:
         try:
@@ -533,14 +562,9 @@ class Store:
                 found += check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
-                if last := _find_garbled_next_key(page):  # continuing from a garbled key would skip other keys
-                    if found:
-                        return found, True
-                    problem = (
-                        f"{operation}: the store cannot continue its listing after the key {last!r}, because that key"
-                        " has a control character"
-                    )
-                    raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
+                if found and _find_garbled_next_key(page):
+                    return found, True
+                _require_plain_next_key(page)
         return found, False
 
     async def _iter_pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer]:
@@ -551,17 +575,19 @@ class Store:
         """
         await self.yield_to_event_loop()
         while True:
-            page = await self._connection.request(operation, bucket, "", arguments)
-            if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
-                raise UnfencedError(NO_VERSION_IDS)  # the store sent objects or generations instead of versions
-            require_bucket_name_in_listing(operation, page)
+            page = await self._fetch_page(operation, bucket, arguments)
             yield page
-            if page.fields.get("IsTruncated") != "true":
+            markers = _find_next_markers(operation, page, arguments)
+            if not markers:
                 return
-            markers = {name: page.fields[field] for name, field in _MARKERS.items() if page.fields.get(field)}
-            if markers.items() <= arguments.items():
-                raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
             arguments = {name: each for name, each in arguments.items() if name not in _MARKERS} | markers
+
+    async def _fetch_page(self, operation: str, bucket: str, arguments: Fields) -> Answer:
+        page = await self._connection.request(operation, bucket, "", arguments)
+        if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
+            raise UnfencedError(NO_VERSION_IDS)  # the store sent objects or generations instead of versions
+        require_bucket_name_in_listing(operation, page)
+        return page
 
     def _detect_store_product(self, headers: Mapping[str, str]) -> None:
         """Detect the store's product and clock offset from the headers of a listing response."""
@@ -746,6 +772,25 @@ def require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the response is not a bucket listing; correct endpoint_url or path_style")
+
+
+def _find_next_markers(operation: str, page: Answer, arguments: Fields) -> Fields:
+    """Return the arguments that ask for the next page. There are none after the last page."""
+    if page.fields.get("IsTruncated") != "true":
+        return {}
+    markers = {name: page.fields[field] for name, field in _MARKERS.items() if page.fields.get(field)}
+    if markers.items() <= arguments.items():
+        raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
+    return markers
+
+
+def _require_plain_next_key(page: Answer) -> None:
+    """Raise `StoreError` if the listing would continue from a garbled key, and so skip other keys."""
+    if last := _find_garbled_next_key(page):
+        problem = (
+            f"the store cannot continue its listing after the key {last!r}, because that key has a control character"
+        )
+        raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
 
 
 def _find_garbled_next_key(page: Answer) -> str:

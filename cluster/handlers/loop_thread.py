@@ -1,6 +1,6 @@
-"""An event loop on a thread of its own, on which Azure's library runs.
+"""An event loop on a thread of its own, for Azure's library, and for callers that block.
 
-The library takes most of a second to import, and a millisecond for each request. On the node's main loop, that would
+That library takes most of a second to import, and a millisecond for each request. On the node's main loop, that would
 delay Raft and the renewals of leases.
 """
 
@@ -22,16 +22,24 @@ class LoopThread:
 
     async def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run `work` on the thread's loop, and return its result. Cancelling this call cancels the work."""
+        return await asyncio.wrap_future(self.submit(work))
+
+    def submit[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> Future[ResultT]:
+        """Start `work` on the thread's loop."""
 
         async def await_work() -> ResultT:
             return await work()
 
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(await_work(), self._loop))
+        return asyncio.run_coroutine_threadsafe(await_work(), self._loop)
 
     async def stop(self) -> None:
         """Cancel whatever still runs, and wait until the loop is closed."""
+        await asyncio.wrap_future(self.end())
+
+    def end(self) -> Future[None]:
+        """Cancel whatever still runs. The future is done when the loop is closed."""
         self._loop.call_soon_threadsafe(self._stopping.set)
-        await asyncio.wrap_future(self._ended)
+        return self._ended
 
     def _serve(self) -> None:
         try:
