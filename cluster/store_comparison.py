@@ -131,7 +131,7 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
         stores.append(seen)
         if known is not None and (_is_edited_statement(known, seen) or _is_edited_declaration(known, seen)):
             edited_statements.append(describe_store_change(known, seen))
-        elif known is not None and (problem := describe_store_change(known, seen)):
+        elif known is not None and (problem := describe_store_change(_drop_unread_id(known, sights[handler]), seen)):
             problems.append(problem)
         elif is_second_name and twin is not None:
             problems.append(
@@ -150,6 +150,13 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
     # Every edited statement is named, because accepting the first problem would accept them too.
     all_problems = "; ".join([*problems[:1], *edited_statements])
     return Comparison(tuple(stores), all_problems, tuple(new), is_refused, unidentified)
+
+
+def _drop_unread_id(known: StoreRecord, stores: Stores) -> StoreRecord:
+    """Return the record without its id if the handler has only declarations, and so leaves the id to its surveys."""
+    names = [each.name for each in stores if each.name]
+    only_declares = bool(names) and all(each.startswith("references.") for each in names)
+    return replace(known, id="") if only_declares and not known.name else known
 
 
 def get_accepted_stores(comparison: Comparison, row: HandlerStores | None) -> Stores:
@@ -193,8 +200,8 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
         )
     if _is_edited_declaration(known, seen):
         return (
-            f"{seen.place} has changed in `columns`, `prefix`, `pending` or `except`, so a file that a row refers to"
-            " could be deleted"
+            f"{seen.place} has changed in `place`, `columns`, `query`, `ignore`, `unnamed`, `irreversible` or `except`,"
+            " so a file that a row refers to could be deleted"
         )
     if seen.options != known.options:
         return f"its options for {seen.place} have changed, so a cleanup could delete something else"
@@ -210,7 +217,7 @@ def name_edit(recorded: Stores, stores: Stores) -> str:
     """
     by_name = {each.name: each for each in recorded}
     has_new_place = any(each.prefix and each.name not in by_name for each in stores)
-    pairs = [(by_name[each.name], each) for each in stores if each.name in by_name]
+    pairs = [(_drop_unread_id(by_name[each.name], stores), each) for each in stores if each.name in by_name]
     changed = [(known, seen) for known, seen in pairs if describe_store_change(known, seen)]
     if has_new_place or not changed or not all(_differs_only_in_options(*each) for each in changed):
         return ""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
-from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.columns import Column, parse_label
 from garbagetruck.survey.rules.evidence import Evidence, Sighting, may_go_unnamed
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.naming import collect_names
@@ -47,13 +47,27 @@ class Suspect(NamedTuple):
 def take_survey(files: Files, database: Database, declared: Declared) -> Sighting:
     """Read the declared columns and the query, and match them with the files. Raise `SurveyError`."""
     database.catch_up()
-    known = {column.label: column for column in database.list_columns()}
-    if unknown := [each for each in declared.columns if each not in known]:
-        problem = f"{database.title} has no column {unknown[0]} that can hold text"
-        raise SurveyError(Failure.NOT_FOUND, problem, "correct `columns`; `garbagetruck scan` finds the right ones")
-    names = collect_names(files, database.read([known[each] for each in declared.columns]), declared.elsewhere)
+    names = collect_names(files, database.read(find_columns(database, declared.columns)), declared.elsewhere)
     by_query = match_query(files, database.run_query(declared.query)) if declared.query else ()
     return Sighting(files, names, by_query)
+
+
+def shorten_labels(database: Database, labels: Sequence[str]) -> tuple[str, ...]:
+    """Return declared labels as this database writes them: without a schema that the connection does not need."""
+    columns = []
+    for column in map(parse_label, labels):
+        is_implied = column.schema and column.schema == database.find_schema(column.table)
+        columns.append(column._replace(schema="") if is_implied else column)
+    return tuple(dict.fromkeys(each.label for each in columns))
+
+
+def find_columns(database: Database, labels: Sequence[str]) -> list[Column]:
+    """Return the columns with these labels. Raise `SurveyError` if one is missing."""
+    known = {column.label: column for column in database.list_columns()}
+    if unknown := [each for each in labels if each not in known]:
+        problem = f"{database.title} has no column {' or '.join(unknown)} that can hold text"
+        raise SurveyError(Failure.NOT_FOUND, problem, "correct `columns`; `garbagetruck scan` finds the right ones")
+    return [known[each] for each in labels]
 
 
 def find_suspects(

@@ -16,7 +16,7 @@ from garbagetruck.cli.output.render import Column, Fields, print_data, print_lis
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import GarbageTruckError, Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
-lazy from garbagetruck.cli.commands.handler_sql import print_migration
+lazy from garbagetruck.cli.commands.handler_sql import print_script
 
 app = typer.Typer(
     name="handler",
@@ -184,7 +184,7 @@ async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
 @app.command(
     "sql",
     epilog=format_examples(
-        "garbagetruck handler sql app --config n1.toml > references.sql",
+        "garbagetruck handler sql app --config n1.toml > grant.sql",
         "garbagetruck handler sql app --config handlers.toml --remove",
     ),
 )
@@ -195,14 +195,16 @@ def print_sql(
     config: Annotated[
         Path, typer.Option("--config", metavar="FILE", description="A node's configuration, or a file of handlers.")
     ],
-    remove: Annotated[bool, typer.Option("--remove", description="Print the SQL that undoes the migration.")] = False,
+    remove: Annotated[
+        bool, typer.Option("--remove", description="Print the SQL that removes the triggers of version 0.8.")
+    ] = False,
 ) -> None:
-    """Print the SQL that lets a database's rows hold files.
+    """Print the grant that lets the nodes read a database.
 
-    Put it into a migration of your application. It grants rights to the user in the handler's `dsn`. This command
-    connects neither to the cluster nor to the database.
+    It is for the user in the handler's `dsn`, and covers tables that come later. This command connects neither to the
+    cluster nor to the database.
     """
-    print_migration(handler, config, remove=remove)
+    print_script(handler, config, remove=remove)
 
 
 def _print_detail_table(

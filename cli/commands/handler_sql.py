@@ -1,4 +1,4 @@
-"""The work of `garbagetruck handler sql`: from a configuration file to the SQL of a migration, without a connection."""
+"""The work of `garbagetruck handler sql`: from a configuration file to SQL for the database, without a connection."""
 
 import os
 from pathlib import Path
@@ -10,13 +10,12 @@ from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import load_one_handler
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql.options import find_role, read_sql_options
-from garbagetruck.cluster.handlers.sql.references.migration import format_migration, format_removal
-from garbagetruck.cluster.handlers.sql.references.options import read_declarations
+from garbagetruck.cluster.handlers.sql.options import read_sql_options
+from garbagetruck.cluster.handlers.sql.scripts import format_grant, format_removal
 
 
-def print_migration(name: str, config: Path, *, remove: bool) -> None:
-    """Print the migration of a handler's references, or its reverse. If that fails, print why and exit."""
+def print_script(name: str, config: Path, *, remove: bool) -> None:
+    """Print the grant for a handler's surveys, or the removal of the triggers. If that fails, print why and exit."""
     try:
         print_data(_format_sql(name, config, remove=remove), end="")
     except SettingsError as error:
@@ -27,15 +26,13 @@ def print_migration(name: str, config: Path, *, remove: bool) -> None:
 
 
 def _format_sql(name: str, config: Path, *, remove: bool) -> str:
-    handler = load_one_handler(config, name, os.environ, ["references"])
-    tables = handler.options_with_secrets().get("references")
+    handler = load_one_handler(config, name, os.environ, ["references", "statements"])
     if handler.kind != "sql":
         raise HandlerSettingsError(name, "kind", f"is {handler.kind}", "name a handler of the kind sql")
-    if not tables or not isinstance(tables, dict):
+    if remove:
+        return format_removal(has_statements=bool(handler.options.get("statements")))
+    if not handler.options.get("references"):
         remedy = f"add a table [handlers.{name}.references.NAME]: see `garbagetruck docs references`"
         raise HandlerSettingsError(name, "references", "declares nothing, so there is no SQL to print", remedy)
-    declarations = read_declarations(name, tables)
-    if remove:
-        return format_removal(declarations)
     address = load_one_handler(config, name, os.environ, ["dsn"]).options_with_secrets()
-    return format_migration(declarations, find_role(read_sql_options(name, address)))
+    return format_grant(name, read_sql_options(name, address).dsn)

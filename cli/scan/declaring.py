@@ -18,6 +18,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.cli.scan.declaring_stores import describe_store
 from garbagetruck.cli.scan.declaring_toml import can_quote, explain, quote, quote_all
+from garbagetruck.cluster.handlers.sql.address import may_have_secret
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, lacks_tls_mode
 from garbagetruck.survey.databases.interface import Database
@@ -92,32 +93,32 @@ def _explain_missing_columns(look: FirstLook) -> SurveyError:
 
 
 def _describe_address(database: Database, address: str, new_variable: str) -> Iterator[str]:
-    """Yield the option `dsn`. A node takes a server's address only from a variable or a file, as it does a secret."""
+    """Yield the option `dsn`. A node takes an address that has a password only from a variable or a file."""
     title = database.title
     if database.kind == "sqlite":
         yield f"dsn = {quote(title)}"
         return
     if variable := _find_variable(address):
         yield from explain(f"The nodes need this variable, which had the address of {title} during the scan.")
-    else:
+    elif may_have_secret(address or title):
         variable = new_variable
-        yield from explain("Give the nodes the address in this variable:")
+        yield from explain("Give the nodes the address in this variable, with its password:")
         yield f"##   export {variable}={printable(shlex.quote(title))}"
-    yield from explain('If it needs a password, put that into the address, or add password_file = "/path/to/a/file".')
-    yield f"dsn = {{ env = {quote(variable)} }}"
+    yield from explain('For a password that is not in the address, add password_file = "/path/to/a/file".')
+    yield f"dsn = {{ env = {quote(variable)} }}" if variable else f"dsn = {quote(title)}"
     if database.kind == "postgresql":
         parsed = Address(title)
-        if not (parsed.user and parsed.database and all(each.name for each in parsed.hosts)):
-            yield from explain("Complete the address: the nodes need its user, its host and its database.")
+        if not (parsed.database and all(each.name for each in parsed.hosts)):
+            yield from explain("Complete the address: the nodes need its host and its database.")
         if lacks_tls_mode(parsed, parsed.hosts, {}):
             yield from explain(f"The nodes need an sslmode for another machine: {CHOOSE_TLS_MODE}.")
 
 
 def _find_variable(address: str) -> str:
-    """Return the name of a variable that has exactly this address, if the nodes understand its scheme."""
-    if not address.startswith(("postgresql:", "postgres:", "mysql:")):
-        return ""
-    names = sorted(name for name, value in os.environ.items() if value == address and _VARIABLE.fullmatch(name))
+    """Return the name of a variable that has exactly this address, or ""."""
+    names = sorted(
+        name for name, value in os.environ.items() if value and value == address and _VARIABLE.fullmatch(name)
+    )
     return "DATABASE_URL" if "DATABASE_URL" in names else next(iter(names), "")
 
 

@@ -39,6 +39,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
 )
 from garbagetruck.cluster.secret import Secret
+lazy from garbagetruck.cluster.handlers.sql.address import may_have_secret
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
 STORAGE_PREFIX = "GARBAGETRUCK_STORAGE_"
@@ -62,7 +63,7 @@ _CREDENTIAL = re.compile(
 )
 """Matches the keys of handler options that are secrets, which must not be written in the configuration itself."""
 _CONDITIONS_BY_TABLE = re.compile(r"\.references\..+\.pending")
-"""Matches the option whose keys are the names of tables, so that one called `file` or `api_token` is no secret."""
+"""Matches an option of version 0.8 whose keys are names of tables, such as `file`. Its handler explains the refusal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -436,8 +437,13 @@ def _load_handler_secrets(handler: HandlerSettings, environment: Mapping[str, st
     Raise `InvalidValueError` if a secret cannot be read.
     """
 
+    def resolve_option(key: str, value: object) -> object:
+        if (handler.kind, key) == ("sql", "dsn") and isinstance(value, str) and not may_have_secret(value):
+            return Secret(value)  # it is hidden all the same, since a password may be in a place that nobody expects
+        return _resolve_secrets(key, value, environment, f".{key}")
+
     def resolve_options() -> dict[str, object]:
-        return {key: _resolve_secrets(key, value, environment, f".{key}") for key, value in handler.options.items()}
+        return {key: resolve_option(key, value) for key, value in handler.options.items()}
 
     def reload_secrets() -> dict[str, object]:
         try:

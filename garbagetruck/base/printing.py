@@ -12,7 +12,10 @@ from garbagetruck.base.roots import TICKET_PREFIX
 HIDDEN = "[hidden]"
 SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 _TICKET = re.compile(rf"({TICKET_PREFIX}[\w-]{{4}})[\w-]{{20,}}", re.ASCII)
-_PASSWORD = re.compile(r"(://[^\s:/]*:).*(?=@)|([?&\s'](?:ssl)?password=)[^&]*?(?=&|'(?:\s|$)|$)", re.DOTALL)
+_PASSWORD = re.compile(
+    r"(://[^\s:/]*:).*(?=@)|([?&;\s'](?:(?:ssl)?password|passwd|pwd)=)[^&]*?(?=&|'(?:\s|$)|$)",
+    re.DOTALL | re.IGNORECASE,
+)
 
 
 def printable(text: str) -> str:

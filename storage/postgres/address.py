@@ -115,7 +115,7 @@ class Address:
         default_password = "" if colon else None
         self.password = unquote(password) or params.get("password", default_password)
         self.database = unquote(parts.path[1:]) or params.get("dbname") or params.get("database")
-        shown = urlencode([pair for pair in pairs if pair[0] not in SECRET_PARAMETERS], safe="/", quote_via=quote)
+        shown = urlencode([pair for pair in pairs if not _is_secret(pair[0])], safe="/", quote_via=quote)
         self.described = urlunsplit((parts.scheme, f"{user}{at}{hosts}", parts.path, shown, ""))
         """The address for display, without secrets."""
         self.requires_channel_binding = params.get("channel_binding") == "require"
@@ -154,6 +154,11 @@ def split_uri(dsn: str) -> SplitResult:
     if _has_unescaped_password(parts):
         raise ValueError("the address has an @ after the host; in a password, write / ? # @ as %2F %3F %23 %40")
     return parts
+
+
+def _is_secret(name: str) -> bool:
+    """Return True for a parameter that has a secret, also as other drivers spell it."""
+    return name.lower() in (*SECRET_PARAMETERS, "pwd", "passwd")
 
 
 def _has_unescaped_password(parts: SplitResult) -> bool:
@@ -207,6 +212,8 @@ def _validate_parameters(params: Mapping[str, str], *, is_malformed: bool) -> No
     if is_malformed:
         raise ValueError("has a parameter without a value; write NAME=VALUE, and & within a value as %26")
     for name, value in params.items():
+        if _is_secret(name) and name not in SECRET_PARAMETERS:
+            raise ValueError(f"has {name}, which PostgreSQL does not know; write password, in lower case")
         if name in _UNSUPPORTED:
             raise ValueError(f"has {name}, which is not supported; leave it out")
         if name in _CHOICES and value.replace("verify_", "verify-") not in _CHOICES[name]:

@@ -17,11 +17,13 @@ from garbagetruck.survey.rules.columns import Column, Text
 TEXT_BYTES = 1 << 20
 """About how much a `Text` should hold. A single value may be larger."""
 
+type Kind = Literal["postgresql", "sqlite", "mysql"]
+
 
 class Database(Protocol):
     """A connection to one database."""
 
-    kind: Literal["postgresql", "sqlite", "mysql"]
+    kind: Kind
     title: str
     """The address without its secrets. It works as an address again where the password comes from elsewhere."""
 
@@ -33,6 +35,9 @@ class Database(Protocol):
 
     def read_dropped_values(self, name: str) -> list[bytes] | None:
         """Return what the triggers of version 0.8 have noted for a declaration. Return None if there are none."""
+
+    def find_schema(self, table: str) -> str | None:
+        """Return the schema in which the connection looks for a table of this name, if there is one."""
 
     def list_columns(self) -> list[Column]:
         """Return every column that can hold text, in every table and schema, also those that the role may not read.

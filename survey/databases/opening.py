@@ -2,10 +2,10 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
-from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.databases.interface import Database, Kind
 from garbagetruck.survey.errors import Failure, SurveyError
 lazy from garbagetruck.survey.databases.mysql.reader import open_mysql
 lazy from garbagetruck.survey.databases.postgres import open_postgres
@@ -15,27 +15,52 @@ lazy from garbagetruck.survey.databases.sqlite.reader import open_sqlite
 _SQLITE_ENDINGS = ("", "-wal", "-shm", "-journal")
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?:(.*)", re.DOTALL)
 """SQLAlchemy names its driver after a plus sign, which means nothing here."""
+_KINDS: Mapping[str, Kind] = frozendict(
+    postgresql="postgresql",
+    postgres="postgresql",
+    postgis="postgresql",
+    mysql="mysql",
+    mysql2="mysql",
+    mariadb="mysql",
+    trilogy="mysql",
+    sqlite="sqlite",
+    sqlite3="sqlite",
+)
 _PLAIN_PATH = re.compile(r"[\w./~-]*[./][\w./~-]+")
 """A path that cannot be another kind of address, with a password in it."""
 
 
-def open_database(dsn: str) -> Database:
+def open_database(dsn: str, password: str = "") -> Database:
     """Connect to the database at this address. The caller closes it. Raise `SurveyError`."""
-    found = _SCHEME.fullmatch(dsn)
-    scheme, rest = (found[1].lower(), found[2]) if found else ("", "")
-    match scheme:
-        case "postgresql" | "postgres" | "postgis":
+    match find_kind(dsn):
+        case "postgresql":
             with _needing("asyncpg", extra="postgres"):
-                return open_postgres(f"{'postgresql' if scheme == 'postgis' else scheme}:{rest}")
-        case "mysql" | "mysql2" | "mariadb" | "trilogy":
+                return open_postgres(normalize_scheme(dsn), password)
+        case "mysql":
             with _needing("pymysql", extra="mysql"):
-                return open_mysql(f"mysql:{rest}")
-        case "sqlite" | "sqlite3" if os.name == "nt":
+                return open_mysql(normalize_scheme(dsn), password)
+        case "sqlite" if os.name == "nt":
             raise SurveyError(Failure.SETTINGS, "reading SQLite needs POSIX locks", "run this in a container or in WSL")
-        case "sqlite" | "sqlite3":
-            return open_sqlite(f"{scheme}:{rest}")
+        case "sqlite":
+            return open_sqlite(normalize_scheme(dsn))
         case _:
             raise _explain_unknown_address(dsn)
+
+
+def find_kind(dsn: str) -> Kind | None:
+    found = _SCHEME.fullmatch(dsn)
+    return _KINDS.get(found[1].lower()) if found else None
+
+
+def normalize_scheme(dsn: str) -> str:
+    """Return the address with a scheme that its reader knows, in place of a framework's own."""
+    found = _SCHEME.fullmatch(dsn)
+    if not found:
+        return dsn
+    scheme = found[1].lower()
+    if scheme not in ("postgres", "sqlite3"):  # the latter reads three slashes in another way
+        scheme = _KINDS.get(scheme, scheme)
+    return f"{scheme}:{found[2]}"
 
 
 def list_own_files(databases: Iterable[Database]) -> Iterator[str]:

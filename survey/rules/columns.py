@@ -10,6 +10,8 @@ HEXADECIMAL_BYTES_MAX = 64
 """The longest binary value that may be a hash or a UUID, which a file's name would have in hexadecimal."""
 
 _NEEDS_NO_QUOTES = re.compile(r'[^".\s]+')
+_NAME = rf'"(?:[^"]|"")+"|{_NEEDS_NO_QUOTES.pattern}'
+_LABEL = re.compile(rf"(?:({_NAME})\.)?({_NAME})\.({_NAME})")
 
 
 class Column(NamedTuple):
@@ -45,6 +47,14 @@ class Text(NamedTuple):
     """The values, joined by `SEPARATOR`. They are UTF-8 if the database knows their encoding."""
 
 
+def parse_label(label: str) -> Column:
+    """Return the column with this label, whose names may have needless quotes. Raise ValueError if it is no label."""
+    found = _LABEL.fullmatch(label)
+    if not found:
+        raise ValueError(label)
+    return Column("", *map(_unquote, found.groups("")))
+
+
 def spell_binary(value: bytes) -> bytes:
     """Return what stands in `Text.values` for a binary value. Without its NULs, even UTF-16 shows an ASCII name."""
     text = value.replace(SEPARATOR, b"")
@@ -55,3 +65,7 @@ def spell_binary(value: bytes) -> bytes:
 
 def _quote(name: str) -> str:
     return name if _NEEDS_NO_QUOTES.fullmatch(name) else '"' + name.replace('"', '""') + '"'
+
+
+def _unquote(name: str) -> str:
+    return name[1:-1].replace('""', '"') if name.startswith('"') else name

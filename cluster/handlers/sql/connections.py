@@ -2,7 +2,7 @@
 
 A cleanup's transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. It does not see rows that
 are inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing
-and deleting therefore touches nothing that was written in the meantime (I5). References use `read_committed` instead.
+and deleting therefore touches nothing that was written in the meantime (I5).
 
 A table that is rewritten after the snapshot was taken appears empty in it (see "Caveats" in PostgreSQL's chapter on
 concurrency). The tables cannot be locked in advance, because only the server can determine which tables a statement
@@ -19,7 +19,7 @@ import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,13 +32,14 @@ from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, row_addresses, syntax
+from garbagetruck.cluster.handlers.sql.address import read_password
 from garbagetruck.cluster.handlers.sql.errors import (
     CommitUnknownError,
     ConflictError,
     LeftoverError,
     copy_error_with_advice,
 )
-from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
+from garbagetruck.cluster.handlers.sql.options import SqlOptions
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.pool import DATABASE_ID, Pool, PoolSettings, WrongServerError
@@ -419,7 +420,6 @@ class Connections:
             },
         )
         self._pool = Pool(pooled)
-        self._wait_s = pooled.connect_timeout_s + pooled.answer_timeout_s
         self.database_id = ""
         """The database's id from the latest call of `identify`. Empty if it is unknown."""
         self._transactions = 0
@@ -457,20 +457,14 @@ class Connections:
         Database errors are raised as `AttemptError`. `WrongStore` is raised if the server is a standby, or if
         `database_id` is given and does not match. Other exceptions from the block propagate unchanged.
         """
-        # If all connections are busy, this waits for one until the attempt's deadline cancels it.
-        opening = self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id)
-        async with self._translating_errors(opening) as connection:
-            yield Transaction(connection, kinds)
-
-    @asynccontextmanager
-    async def _translating_errors(self, opening: AbstractAsyncContextManager[Any]) -> AsyncIterator[Any]:
         begun = False
         committing = False
         self._transactions += 1
         try:
-            async with opening as connection:
+            # If all connections are busy, this waits for one until the attempt's deadline cancels it.
+            async with self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id) as connection:
                 begun = True
-                yield connection
+                yield Transaction(connection, kinds)
                 committing = True
         except Exception as error:
             if not begun:

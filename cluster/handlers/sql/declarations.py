@@ -12,25 +12,33 @@ from itertools import combinations
 
 import msgspec
 
+from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.object_stores import URL_CHOICES, advise_on_url, parse_object_url
 from garbagetruck.base.references import UNDO_WINDOW_MS, Declaration
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.handlers import CONTROL, check_plain_name
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, serialize_store_options
-from garbagetruck.survey.rules.columns import Column
+from garbagetruck.survey.rules.columns import parse_label
+from garbagetruck.survey.rules.evidence import WHOLE_PLACE
 
 DECLARATIONS_MAX = 100
-COLUMNS_MAX = 100
-EXCEPTIONS_MAX = 100
+ENTRIES_MAX = 10_000
+"""The most entries in `columns`, `ignore`, `unnamed` or `except`. With a schema for each tenant, there are many."""
 UNDO_WINDOW_MS_MAX = 3_650 * DAY_MS
 ROWS_MAX_MAX = 1_000_000_000
 
-_IDENTIFIER = r'"(?:[^"]|"")+"|[^".\s]+'
-_DOTTED_NAME = re.compile(rf"(?:{_IDENTIFIER})(?:\.(?:{_IDENTIFIER}))*")
 _BUCKET = re.compile(r"[A-Za-z0-9._-]+")
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _PLACE_REMEDY = f"write an absolute path such as /srv/media/photos/, or an {URL_CHOICES} URL"
+_REMOVED_OPTIONS = frozendict(
+    prefix="remove it, since a survey sees by itself how the values begin",
+    pending=(
+        "remove it; to have abandoned drafts deleted, give each a lease whose only cleanup is a statement that deletes"
+        " the row if it is still pending, and put the drafts' folder into `unnamed`"
+    ),
+)
+"""The options of version 0.8 that are refused, each with the step that replaces it."""
 
 
 class ReferenceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -40,7 +48,7 @@ class ReferenceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     columns: list[str] = []
     query: str = ""
     ignore: list[str] = []
-    unnamed: list[str] = []
+    unnamed: list[str] | str = []
     irreversible: bool = False
     exceptions: list[str] = msgspec.field(default=[], name="except")
     undo_window: str | None = None
@@ -65,10 +73,12 @@ def read_declarations(handler: str, tables: Mapping[str, object]) -> tuple[Decla
 def describe_rows(declaration: Declaration) -> str:
     """Return the options that decide which rows hold which files, in a form that equal declarations share.
 
-    FORMAT: the cluster stores a digest of this text.
+    FORMAT: the cluster stores a digest of this text. `prefix` is what version 0.8 has recorded by default.
     """
+    url = parse_object_url(declaration.place)
     return serialize_store_options(
-        columns=sorted(declaration.columns),
+        prefix=url.key if url else declaration.place,
+        columns=sorted((each.schema, each.table, each.name) for each in map(parse_label, declaration.columns)),
         query=declaration.query,
         ignore=sorted(declaration.ignore),
         unnamed=sorted(declaration.unnamed),
@@ -78,7 +88,7 @@ def describe_rows(declaration: Declaration) -> str:
 
 
 def describe_limits(declaration: Declaration) -> str:
-    """Return the options that decide when the files of dropped values go. The migration does not depend on them.
+    """Return the options that decide when a file goes that has lost its row.
 
     FORMAT: the cluster stores a digest of this text.
     """
@@ -120,7 +130,8 @@ class _DeclarationParser:
         options = self._convert(table)
         place = self._parse_place(options.place)
         if not (options.columns or options.query):
-            raise self._build_error("columns", "is missing", "name the columns; `garbagetruck scan` finds them")
+            remedy = "name the columns, which `garbagetruck scan` finds, or write a `query`"
+            raise self._build_error("columns", "is missing or empty", remedy)
         columns = self._parse_columns(options.columns)
         if options.rows_max is not None and not 0 <= options.rows_max <= ROWS_MAX_MAX:
             raise self._build_error("rows_max", "is out of bounds", f"write 0 to {ROWS_MAX_MAX}")
@@ -132,17 +143,21 @@ class _DeclarationParser:
             name=self.name,
             place=place,
             columns=columns,
-            query=options.query,
-            ignore=tuple(options.ignore),
-            unnamed=tuple(options.unnamed),
+            query=self._parse_query(options.query),
+            ignore=self._parse_ignore(options.ignore),
+            unnamed=self._parse_unnamed(options.unnamed, place),
             irreversible=options.irreversible,
-            exceptions=self._parse_exceptions(options.exceptions),
+            exceptions=self._parse_exceptions(options.exceptions, place),
             undo_window_ms=self._parse_undo_window(options.undo_window),
             rows_max=options.rows_max,
             namespace=options.namespace,
         )
 
     def _convert(self, table: object) -> ReferenceOptions:
+        for option, step in _REMOVED_OPTIONS.items():
+            if isinstance(table, Mapping) and option in table:
+                accept = format_inline(PROGRAM, "handler", "accept", *argument_words(self.handler))
+                raise self._build_error(option, "is no longer an option", f"{step}; then run {accept}")
         try:
             return msgspec.convert(table, ReferenceOptions)
         except msgspec.ValidationError as error:
@@ -165,41 +180,57 @@ class _DeclarationParser:
         return written.removesuffix("/") + "/"
 
     def _parse_columns(self, written: list[str]) -> tuple[str, ...]:
-        if len(written) > COLUMNS_MAX:
-            raise self._build_error("columns", f"has {len(written)} entries", f"write at most {COLUMNS_MAX}")
-        columns: list[Column] = []
-        for each in written:
-            match self._split_name("columns", each):
-                case [table, name]:
-                    column = Column("", "", table, name)
-                case [schema, table, name]:
-                    column = Column("", schema, table, name)
-                case _:
-                    remedy = "write TABLE.COLUMN or SCHEMA.TABLE.COLUMN"
-                    raise self._build_error("columns", f"has {each!r}, which is not a column of a table", remedy)
-            if any(column.label == other.label for other in columns):
-                raise self._build_error("columns", f"has {column.label} twice", "remove one")
-            columns.append(column)
-        return tuple(each.label for each in columns)
+        labels: dict[str, None] = {}
+        for each in self._check_entries("columns", written):
+            try:
+                label = parse_label(each).label
+            except ValueError:
+                remedy = "write TABLE.COLUMN or SCHEMA.TABLE.COLUMN, and a name with a dot or a space in double quotes"
+                raise self._build_error("columns", f"has {each!r}, which is not a column of a table", remedy) from None
+            if label in labels:
+                raise self._build_error("columns", f"has {label} twice", "remove one")
+            labels[label] = None
+        return tuple(labels)
 
-    def _split_name(self, option: str, written: str) -> list[str]:
-        """Return the parts of a dotted name. Their case is kept, with or without quotes."""
-        if CONTROL.search(written) or not _DOTTED_NAME.fullmatch(written):
-            remedy = 'join names with dots, and put one that has a dot or a space in double quotes: "my photos".key'
-            raise self._build_error(option, f"has {written!r}, which is not a name", remedy)
-        parts = re.findall(_IDENTIFIER, written)
-        return [each[1:-1].replace('""', '"') if each.startswith('"') else each for each in parts]
+    def _parse_query(self, written: str) -> str:
+        """Only the database can tell whether the text is valid, since each kind has its own SQL."""
+        if written.isspace() or "\0" in written:
+            raise self._build_error("query", "is blank, or has a NUL", "write one SELECT that returns paths")
+        return written
 
-    def _parse_exceptions(self, written: list[str]) -> tuple[str, ...]:
-        if len(written) > EXCEPTIONS_MAX:
-            raise self._build_error("except", f"has {len(written)} entries", f"write at most {EXCEPTIONS_MAX}")
-        remedy = 'write how the values begin whose files are never deleted, such as "defaults/"'
-        for each in written:
+    def _parse_ignore(self, written: list[str]) -> tuple[str, ...]:
+        for each in self._check_entries("ignore", written):
             if not each:
+                remedy = 'write tables and columns, or patterns of them, such as "*_log" or "posts.preview"'
+                raise self._build_error("ignore", "has an empty entry", remedy)
+        return tuple(sorted(set(written)))
+
+    def _parse_unnamed(self, written: list[str] | str, place: str) -> tuple[str, ...]:
+        remedy = f'write folders relative to {place}, such as "uploads/", or "{WHOLE_PLACE}" for the whole place'
+        folders = set()
+        for each in self._check_entries("unnamed", [written] if isinstance(written, str) else written):
+            segments = each.removesuffix("/").split("/")
+            if each != WHOLE_PLACE and {"", ".", "..", "*", "**"} & set(segments):
+                raise self._build_error("unnamed", f"has {each!r}, which is not a folder in the place", remedy)
+            folders.add(each if each == WHOLE_PLACE else each.removesuffix("/") + "/")
+        return tuple(sorted(folders))
+
+    def _parse_exceptions(self, written: list[str], place: str) -> tuple[str, ...]:
+        remedy = 'write how the paths begin whose files are never deleted, such as "defaults/"'
+        for each in self._check_entries("except", written):
+            if each in ("", place) or (each != "/" and place.endswith("/" + each.removeprefix("/"))):
                 raise self._build_error("except", f"has {each!r}, which covers the whole place", remedy)
-            if CONTROL.search(each) or "*" in each or ".." in each.split("/"):
+            if "*" in each or ".." in each.split("/"):
                 raise self._build_error("except", f"has {each!r}, which is not a plain prefix", remedy)
         return tuple(sorted(set(written)))
+
+    def _check_entries(self, option: str, written: list[str]) -> list[str]:
+        if len(written) > ENTRIES_MAX:
+            raise self._build_error(option, f"has {len(written)} entries", f"write at most {ENTRIES_MAX}")
+        for each in written:
+            if "\0" in each:
+                raise self._build_error(option, f"has {each!r}, which contains a NUL", "remove that character")
+        return written
 
     def _parse_undo_window(self, written: str | None) -> int:
         if written is None:

@@ -42,6 +42,7 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
+from garbagetruck.cluster.handlers.sql.address import open_for_survey, read_password
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, copy_error_with_advice
 from garbagetruck.cluster.handlers.sql.options import (
     SCHEME,
@@ -49,13 +50,12 @@ from garbagetruck.cluster.handlers.sql.options import (
     SqlOptions,
     Statement,
     describe_stores,
-    read_password,
 )
 from garbagetruck.cluster.handlers.sql.row_batches import RowBatchAttempt
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
-lazy from garbagetruck.survey.databases.interface import Database
-lazy from garbagetruck.survey.databases.opening import open_database
+from garbagetruck.survey.databases.interface import Database
+lazy from garbagetruck.cluster.handlers.sql.declaration_checks import examine_declarations
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections
@@ -64,7 +64,10 @@ CHECK_TIMEOUT_S = 20.0
 
 
 class SqlHandler(InspectingHandler, ExaminingHandler):
-    """A cleanup handler that runs the operator's configured statements in one PostgreSQL database."""
+    """A cleanup handler that runs the operator's configured statements in one PostgreSQL database.
+
+    It also has the declarations of places. Only surveys connect for those, so without statements it has no connection.
+    """
 
     scheme: ClassVar[str] = SCHEME
 
@@ -82,15 +85,19 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
         return self._catalogue.declarations
 
     def describe_database(self) -> Callable[[], Database]:
-        return partial(open_database, self._options.dsn)
+        return partial(open_for_survey, self._name, self._options.dsn, self._options.password_file)
 
     @override
     def examine(self) -> Findings:
-        """Have the database plan every statement, verify its references, and return what is wrong.
+        """Have the database plan every statement, try every declaration, and return what is wrong.
 
         This blocks, and must not be called from an event loop.
         """
-        return asyncio.run(self._examine_database()) if self._catalogue.statements else Findings()
+        found = asyncio.run(self._examine_database()) if self._catalogue.statements else Findings()
+        if found.problems or not self.declarations:
+            return found
+        declared = examine_declarations(self.describe_database(), self.declarations)
+        return Findings(problems=declared.problems, warnings=[*found.warnings, *declared.warnings])
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -116,7 +123,7 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
     @override
     async def identify_stores(self) -> Mapping[str, str]:
         if not self._catalogue.statements:
-            return {}
+            return {}  # each survey identifies the database, and starts all windows again for another one
         assert self._connections is not None, "the handler must be started first"
         database_id = await self._connections.identify()
         return {"": database_id} if database_id else {}

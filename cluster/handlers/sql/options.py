@@ -5,7 +5,7 @@ queries. A statement is *fenced* if a late attempt cannot delete rows that were 
 
 Invariants:
 
-- An address on another host must state its TLS mode. No error and no `repr` contains the address or the password.
+- No error and no `repr` contains the address or the password.
 - A client chooses only a statement's name and its values. Every placeholder is declared.
 - A statement that is not fenced is rejected, unless the operator marks it `unfenced`.
 
@@ -21,10 +21,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
-from garbagetruck.cluster.handlers.services import format_store_address
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
@@ -33,6 +31,7 @@ from garbagetruck.cluster.handlers.settings import (
     serialize_store_options,
 )
 from garbagetruck.cluster.handlers.sql import advice, syntax
+from garbagetruck.cluster.handlers.sql.address import describe_store, read_address
 from garbagetruck.cluster.handlers.sql.declarations import describe_declaration, read_declarations
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,
@@ -43,14 +42,9 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     normalize_value,
     read_sql,
 )
-from garbagetruck.storage.postgres.address import Address
-from garbagetruck.storage.postgres.tls_mode import CHOOSE_TLS_MODE, NO_TLS_MODE, lacks_tls_mode
 
 CONNECTIONS_MAX = 100
-PASSWORD_BYTES_MAX = 4_096
 STEP_ROWS_MAX_DEFAULT = 1
-
-_TLS_MODES = ("disable", "require", "verify-ca", "verify-full")
 
 
 class StepOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -102,7 +96,7 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     """The options of an `sql` handler."""
 
     dsn: str
-    """The libpq connection URI, such as `postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
+    """The database's address. With `statements`, it must be that of PostgreSQL."""
     statements: dict[str, StatementOptions] = {}
     references: dict[str, object] = {}
     """The places whose files are held by rows, by name. `declarations.py` parses them."""
@@ -127,26 +121,13 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         return "SqlOptions([hidden])"
 
 
-def read_password(handler: str, path: str) -> str:
-    """Read a password file, without its trailing newline. Raise `HandlerSettingsError` if it is unusable."""
-    try:
-        password = read_secret(path)
-    except FileError as error:
-        raise HandlerSettingsError(handler, "password_file", error.what, error.remedy) from error
-    if not 0 < len(password.encode()) <= PASSWORD_BYTES_MAX:
-        problem = f"{path} is empty, or too long to hold a password"
-        raise HandlerSettingsError(handler, "password_file", problem, "put only the password there")
-    return password
-
-
 def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     """Parse and validate an `sql` handler's options, without I/O. Raise `HandlerSettingsError` if they are invalid."""
     read = read_options(handler, options, SqlOptions)
     for name in read.statements:
         for query in ("observe", "keep_if", "unless"):
             reject_empty_secret(handler, options, "statements", name, query)
-    if is_postgres(read):
-        _check_address(handler, read)
+    dsn = read_address(handler, read.dsn, password_file=read.password_file, has_statements=bool(read.statements))
     if not 1 <= read.connections_max <= CONNECTIONS_MAX:
         raise HandlerSettingsError(handler, "connections_max", "is out of bounds", f"write 1 to {CONNECTIONS_MAX}")
     lock_ms = read_duration_ms(handler, "lock_timeout", read.lock_timeout)
@@ -154,45 +135,7 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     if lock_ms > statement_ms:
         raise HandlerSettingsError(handler, "lock_timeout", "is longer than statement_timeout", "shorten it")
     read_duration_ms(handler, "connect_timeout", read.connect_timeout)
-    return read
-
-
-def is_postgres(options: SqlOptions) -> bool:
-    return not options.dsn.startswith(("sqlite", "mysql"))
-
-
-def find_role(options: SqlOptions) -> str:
-    """Return the role whose rights the handler has: the dsn's user, unless the dsn sets `role`."""
-    address = Address(options.dsn)
-    assert address.user, "a validated dsn has a user"
-    return (address.at_start | address.settings).get("role") or address.user
-
-
-def _check_address(handler: str, options: SqlOptions) -> None:
-    remedy = "write postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE"
-
-    def build_dsn_error(problem: str, remedy: str = remedy) -> HandlerSettingsError:
-        return HandlerSettingsError(handler, "dsn", problem, remedy)
-
-    try:
-        address = Address(options.dsn)
-    except ValueError as error:
-        raise build_dsn_error(str(error)) from None
-    if address.is_malformed:
-        raise build_dsn_error("is not a valid PostgreSQL address")
-    hosts = [host.name or "" for host in address.hosts]
-    if not address.user or not address.database or not all(hosts):
-        # The driver would take a missing part from environment variables, which can differ between nodes.
-        raise build_dsn_error("is missing the user, the host or the database")
-    mode = address.for_driver.get("sslmode")
-    if mode not in (None, *_TLS_MODES):
-        raise build_dsn_error("has an sslmode that is unknown or falls back to plain text", CHOOSE_TLS_MODE)
-    if lacks_tls_mode(address, address.hosts, {}):
-        raise build_dsn_error(NO_TLS_MODE, CHOOSE_TLS_MODE)
-    if address.password is not None and options.password_file:
-        raise HandlerSettingsError(
-            handler, "password_file", "is set, but the dsn has a password, too", "remove the password from the dsn"
-        )
+    return msgspec.structs.replace(read, dsn=dsn)
 
 
 # -- Statements --------------------------------------------------------------------------------------------------------
@@ -527,9 +470,6 @@ def _format_verb_choices(verbs: frozenset[str]) -> str:
 
 # -- Stores ------------------------------------------------------------------------------------------------------------
 
-_PORT = 5432
-_SCHEMA = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
-
 
 def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
     """Return one `Store` description for the database, and one for each statement and declaration.
@@ -537,7 +477,7 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
     The statements are included so that the cluster notices a change of their SQL, which decides what a pending cleanup
     deletes.
     """
-    stores = [_describe_database(Address(options.dsn), catalogue.prefix)] if is_postgres(options) else []
+    stores = [describe_store(options.dsn, catalogue.prefix)]
     for name, written in sorted(options.statements.items()):
         texts = serialize_store_options(
             parameters=written.parameters,
@@ -552,26 +492,3 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
     for declaration in catalogue.declarations:
         stores.extend(describe_declaration(declaration))
     return tuple(stores)
-
-
-def _describe_database(address: Address, prefix: str) -> Store:
-    """Describe the database as a `Store`, by its hosts, name and session settings.
-
-    The user, TLS options and timeouts are left out, so they can change freely. The other settings are included, because
-    some of them, such as `search_path` and `role`, affect which rows are deleted.
-    """
-    hosts = set()
-    for host in address.hosts:
-        name = host.name or ""
-        port = host.port or _PORT
-        if name.startswith("/"):  # the host is the folder of a Unix socket
-            hosts.add(f"{name.rstrip('/')}:{port}")
-        else:
-            hosts.add(format_store_address(name, port))
-    given = address.at_start | address.settings
-    schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]
-    settings = {name: value for name, value in given.items() if not name.endswith("_timeout")}
-    place = f"{','.join(sorted(hosts))}/{address.database}"
-    if schemas:  # handlers that use different schemas of one database, as for tenants, count as different stores
-        place += f" ({', '.join(schemas)})"
-    return Store("", place, prefix, serialize_store_options(settings=settings))

@@ -3,11 +3,10 @@
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import Literal
 
 from garbagetruck.survey.databases.batches import UNKNOWN_COLUMNS, group_by_table
 from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column, spell_definitions
-from garbagetruck.survey.databases.interface import Database
+from garbagetruck.survey.databases.interface import Database, Kind
 from garbagetruck.survey.databases.mysql.address import Address, parse_address
 from garbagetruck.survey.databases.mysql.catalog import Table, describe_tables
 from garbagetruck.survey.databases.mysql.connection import (
@@ -32,9 +31,9 @@ _CUT_SHORT = (1260, 1301, 1931, 4186, UNKNOWN_WARNINGS)
 """The warnings of a result that is cut short: by GROUP_CONCAT, by a packet's size, by rows examined, by recursion."""
 
 
-def open_mysql(dsn: str) -> Database:
+def open_mysql(dsn: str, password: str) -> Database:
     """Connect, and check that the user may read the whole database. Raise `SurveyError`."""
-    database = MysqlDatabase(parse_address(dsn, os.environ))
+    database = MysqlDatabase(parse_address(dsn, {"MYSQL_PWD": password} if password else os.environ))
     try:
         database.open()
     except BaseException:
@@ -46,7 +45,7 @@ def open_mysql(dsn: str) -> Database:
 class MysqlDatabase:
     """A database of MySQL or MariaDB, as `Database` describes it."""
 
-    kind: Literal["postgresql", "sqlite", "mysql"] = "mysql"
+    kind: Kind = "mysql"
 
     def __init__(self, address: Address) -> None:
         self.title = address.title
@@ -65,6 +64,10 @@ class MysqlDatabase:
 
     def read_dropped_values(self, name: str) -> None:
         del name
+
+    def find_schema(self, table: str) -> str:
+        del table
+        return self._name
 
     def list_columns(self) -> list[Column]:
         columns = []

@@ -5,9 +5,11 @@ from garbagetruck.survey.databases.postgres.address import parse_address
 from garbagetruck.survey.databases.postgres.database import PostgresDatabase
 
 
-def open_postgres(dsn: str) -> Database:
+def open_postgres(dsn: str, password: str) -> Database:
     """Connect to the database at this address. Raise `SurveyError`."""
-    database = PostgresDatabase(parse_address(dsn))
+    address = parse_address(dsn)
+    address.password = address.password or password
+    database = PostgresDatabase(address)
     try:
         database.connect()
     except BaseException:

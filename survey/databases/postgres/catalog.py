@@ -2,12 +2,13 @@
 
 A column belongs to the table that defines it, and has the rows of that table's partitions and heirs, as it has in a
 query of the application. Such a query leaves out a partition that is being detached, so that counts as a table by
-itself. Views are not listed, because they have no rows of their own.
+itself. Views are not listed, because they have no rows of their own, and neither are GarbageTruck's own tables.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from garbagetruck.survey.databases.postgres.own_tables import select_own_tables
 from garbagetruck.survey.databases.postgres.server import Server, retry_conflicts
 from garbagetruck.survey.databases.postgres.values import Form, Type, choose_form
 from garbagetruck.survey.rules.columns import Column
@@ -49,6 +50,8 @@ SELECT attrelid, attname, atttypid, pg_catalog.has_column_privilege(attrelid, at
 FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class c ON c.oid = attrelid
 WHERE attrelid = ANY ($1::pg_catalog.oid[]) AND attnum > 0 AND NOT attisdropped AND (attinhcount = 0 OR relispartition)
 ORDER BY attrelid, attnum"""
+_SCHEMA = """SELECT nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+WHERE relname = $1 AND pg_catalog.pg_table_is_visible(c.oid)"""
 
 
 class Field(NamedTuple):
@@ -105,6 +108,12 @@ def write_is_leaving(server: Server) -> str:
     return "inhdetachpending" if server.version >= 14 else "false"  # noqa: PLR2004  # which added CONCURRENTLY
 
 
+async def find_schema(server: Server, table: str) -> str | None:
+    async with server.transaction() as connection:
+        schema: str | None = await connection.fetchval(_SCHEMA, table)
+    return schema
+
+
 async def list_tables(server: Server) -> list[Table]:
     """Return the tables that have a column that can hold text."""
     return await retry_conflicts(lambda: _read_catalog(server))
@@ -114,7 +123,9 @@ async def _read_catalog(server: Server) -> list[Table]:
     async with server.transaction(isolation="snapshot") as connection:
         types = {row[0]: Type(*row) for row in await connection.fetch(_TYPES)}
         rows = {row["oid"]: row for row in await connection.fetch(_TABLES.format(is_leaving=write_is_leaving(server)))}
-        attributes = await connection.fetch(_COLUMNS, list(rows))
+        own = select_own_tables((row["nspname"], row["relname"]) for row in rows.values())
+        wanted = [oid for oid, row in rows.items() if (row["nspname"], row["relname"]) not in own]
+        attributes = await connection.fetch(_COLUMNS, wanted)
     forms = {oid: choose_form(types, oid) for oid in {each["atttypid"] for each in attributes}}
     fields: dict[int, list[Field]] = {}
     for oid, name, type_oid, may_read in attributes:

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import batched
-from typing import Literal
 
 import asyncpg
 
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column
+from garbagetruck.survey.databases.interface import Kind
 from garbagetruck.survey.databases.postgres import catalog
 from garbagetruck.survey.databases.postgres.background import Background, Outlet
 from garbagetruck.survey.databases.postgres.catalog import Table
@@ -37,7 +37,7 @@ _REPAIR = "make sure that the role can SELECT from it; a foreign table needs a U
 class PostgresDatabase:
     """Implements `interface.Database`, once `connect` has returned."""
 
-    kind: Literal["postgresql", "sqlite", "mysql"] = "postgresql"
+    kind: Kind = "postgresql"
 
     def __init__(self, address: Address) -> None:
         self._background = Background()
@@ -65,6 +65,10 @@ class PostgresDatabase:
     def read_dropped_values(self, name: str) -> list[bytes] | None:
         with self._server.explain_errors("garbagetruck.dropped"):
             return self._background.run(partial(retry_conflicts, partial(read_dropped_values, self._server, name)))
+
+    def find_schema(self, table: str) -> str | None:
+        with self._server.explain_errors("the catalog"):
+            return self._background.run(partial(catalog.find_schema, self._server, table))
 
     def list_columns(self) -> list[Column]:
         with self._server.explain_errors("the catalog"):

@@ -51,6 +51,18 @@ def spell_address(path: str) -> str:
     return f"sqlite:///{escaped}" if path.startswith("/") else f"sqlite:{escaped}"
 
 
+def spell_absolute_address(dsn: str) -> str:
+    """Return `spell_address` of the file, without looking at the disk. Raise `SurveyError` if its path is relative."""
+    scheme, _, rest = dsn.partition(":")
+    name = unquote(rest.partition("?")[0], errors="surrogateescape")
+    bare = name.lstrip("/")
+    slashes = len(name) - len(bare)
+    if not bare or "\0" in bare or slashes in (0, 2) or (slashes, scheme) == (3, "sqlite"):
+        remedy = "write it with four slashes, as in sqlite:////srv/app/db.sqlite3"
+        raise SurveyError(Failure.SETTINGS, "the SQLite address has no absolute path", remedy)
+    return spell_address(str(Path("/", bare)))
+
+
 def is_visible_file(path: Path | str) -> bool:
     """Return True if this user can see a file there. That is enough for a guess at what the user has meant."""
     return os.path.isfile(path)  # noqa: PTH113  # the text may be no path at all

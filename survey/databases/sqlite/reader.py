@@ -5,11 +5,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import batched
 from pathlib import Path
-from typing import Literal
 
 from garbagetruck.survey.databases.batches import group_by_table
 from garbagetruck.survey.databases.definitions import is_definitions, make_definitions_column, spell_definitions
-from garbagetruck.survey.databases.interface import TEXT_BYTES, Database
+from garbagetruck.survey.databases.interface import TEXT_BYTES, Database, Kind
 from garbagetruck.survey.databases.sqlite import catalog
 from garbagetruck.survey.databases.sqlite.address import find_file, spell_address
 from garbagetruck.survey.databases.sqlite.tables import Position, read_batch
@@ -40,7 +39,7 @@ def open_sqlite(dsn: str) -> Database:
 class SqliteDatabase:
     """An SQLite file, as `Database` describes it."""
 
-    kind: Literal["postgresql", "sqlite", "mysql"] = "sqlite"
+    kind: Kind = "sqlite"
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -59,6 +58,10 @@ class SqliteDatabase:
 
     def read_dropped_values(self, name: str) -> None:
         del name
+
+    def find_schema(self, table: str) -> str:
+        del table
+        return "main"
 
     def list_columns(self) -> list[Column]:
         found = self._run(lambda connection: list(catalog.list_columns(connection)))

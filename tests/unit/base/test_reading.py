@@ -18,7 +18,7 @@ from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import UNKNOWN_KEYS_SHOWN_MAX, load_settings, read_handlers_file
 from garbagetruck.cluster.handlers import services
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql.options import read_password
+from garbagetruck.cluster.handlers.sql.address import read_password
 from garbagetruck.cluster.observe.listener import Certificate
 from garbagetruck.cluster.raft import tls
 from garbagetruck.storage.postgres.settings import PostgresSettings

@@ -73,7 +73,7 @@ def test_node_accepts_the_file_for_a_folder(tmp_path):
         "dsn": POSTGRES,
         "references": {"media": {"place": f"{tmp_path}/media/", "columns": ["photos.path"]}},
     }
-    assert f"export APP_DSN={POSTGRES}\n" in text
+    assert read(text)["app"]["dsn"] == POSTGRES
     assert "password_file" in text
 
 
@@ -118,8 +118,8 @@ def test_password_stays_out_of_the_file(tmp_path, monkeypatch, address, is_in_va
 
 
 def test_address_that_the_nodes_would_refuse_gets_a_remedy(tmp_path):
-    text = render(USED, [postgres("postgresql://db.invalid/shop")], tmp_path)
-    assert "need its user" in text
+    text = render(USED, [postgres("postgresql://db.invalid")], tmp_path)
+    assert "and its database" in text
     assert "sslmode=verify-full" in text
 
 

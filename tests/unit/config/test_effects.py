@@ -24,8 +24,8 @@ from garbagetruck.cluster.handlers.file.handler import FileOptions
 from garbagetruck.cluster.handlers.grpc import GrpcOptions
 from garbagetruck.cluster.handlers.http import HttpOptions
 from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions
+from garbagetruck.cluster.handlers.sql.declarations import ReferenceOptions
 from garbagetruck.cluster.handlers.sql.options import SqlOptions
-from garbagetruck.cluster.handlers.sql.references.options import ReferenceOptions
 from garbagetruck.cluster.node.ineffective import list_ineffective_settings
 from tests.architecture.checkout import ROOT
 from tests.support.configuration import MINIMAL, load

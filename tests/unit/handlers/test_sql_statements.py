@@ -11,6 +11,7 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql import options as sql_options
+from garbagetruck.cluster.handlers.sql.address import read_password
 from garbagetruck.cluster.handlers.sql.options import read_sql_options
 from garbagetruck.cluster.handlers.sql.parameters import TEXT_BYTES_MAX
 
@@ -222,13 +223,13 @@ def test_out_of_range_option_is_refused(options: dict[str, object], expected: st
 def test_password_is_read_from_file_and_hidden(tmp_path: Path) -> None:
     kept = tmp_path / "password"
     with pytest.raises(HandlerSettingsError, match="cannot be read"):
-        sql_options.read_password("orders", str(kept))
+        read_password("orders", str(kept))
     kept.write_text("hush\n")
-    assert sql_options.read_password("orders", str(kept)) == "hush"
+    assert read_password("orders", str(kept)) == "hush"
     for content in (b"", b"x" * 5_000, b"\xff"):
         kept.write_bytes(content)
         with pytest.raises(HandlerSettingsError, match="password_file"):
-            sql_options.read_password("orders", str(kept))
+            read_password("orders", str(kept))
     options = read_sql_options("orders", {"dsn": "postgresql://u:hush@localhost/orders", "statements": {}})
     assert "hush" not in repr(options)
 

@@ -1,1 +1,0 @@
-"""The migration of references, its triggers and its verification, on a real PostgreSQL."""
