@@ -5,9 +5,10 @@ file whose row is about to come is then at worst a file that was never named.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from garbagetruck.base.references import Declaration
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules.columns import Column, parse_label
@@ -52,13 +53,13 @@ def take_survey(files: Files, database: Database, declared: Declared) -> Sightin
     return Sighting(files, names, by_query)
 
 
-def shorten_labels(database: Database, labels: Sequence[str]) -> tuple[str, ...]:
-    """Return declared labels as this database writes them: without a schema that the connection does not need."""
-    columns = []
-    for column in map(parse_label, labels):
+def shorten_labels(declaration: Declaration, database: Database) -> Declaration:
+    """Return a declaration with its columns as the database labels them: with a schema only where that is needed."""
+    labels = []
+    for column in map(parse_label, declaration.columns):
         is_implied = column.schema and column.schema == database.find_schema(column.table)
-        columns.append(column._replace(schema="") if is_implied else column)
-    return tuple(dict.fromkeys(each.label for each in columns))
+        labels.append(column._replace(schema="").label if is_implied else column.label)
+    return replace(declaration, columns=tuple(dict.fromkeys(labels)))
 
 
 def find_columns(database: Database, labels: Sequence[str]) -> list[Column]:

@@ -10,9 +10,8 @@ import os
 import secrets
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import replace
 from itertools import batched
-
-from msgspec.structs import replace
 
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.references import Summary
@@ -30,7 +29,7 @@ from garbagetruck.survey.rules.claims import is_naming
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.files import File, Files
 from garbagetruck.survey.rules.naming import collect_names
-from garbagetruck.survey.surveying import search_database, take_survey
+from garbagetruck.survey.surveying import search_database, shorten_labels, take_survey
 
 RETURNS_MAX = 10_000
 """The most files that come back after one round."""
@@ -41,7 +40,8 @@ def run_round(order: Order, store: PlaceStore, databases: Sequence[Database], el
 
     `elapsed_ms` returns the real time since `order.began_ms`, which is never less than the cluster time since then.
     """
-    return _Round(order, store, databases, elapsed_ms).run()
+    declarations = list(map(shorten_labels, order.declarations, databases, strict=True))
+    return _Round(replace(order, declarations=declarations), store, databases, elapsed_ms).run()
 
 
 class _Round:

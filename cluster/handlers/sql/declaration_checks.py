@@ -31,7 +31,7 @@ def examine_declarations(open_database: Callable[[], Database], declarations: Se
 
 def _find_problem(database: Database, declaration: Declaration) -> str:
     try:
-        next(database.read(find_columns(database, shorten_labels(database, declaration.columns))), None)
+        next(database.read(find_columns(database, shorten_labels(declaration, database).columns)), None)
         if declaration.query:
             next(database.run_query(declaration.query), None)
     except SurveyError as error:
