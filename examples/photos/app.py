@@ -2,6 +2,7 @@
 
 import os
 from typing import Any
+from uuid import UUID, uuid4
 
 import boto3
 import psycopg
@@ -11,43 +12,51 @@ from rq import Queue, Retry
 import garbagetruck
 from examples.upload_workflow.png import shrink
 
-PLACE = "s3://media/photos/"
 DRAFT_TIME = os.environ.get("DRAFT_TIME", "1d")
 """How long a photo that nobody has saved stays after its last use."""
 
 s3 = boto3.client("s3")
 queue = Queue(connection=Redis.from_url(os.environ["REDIS_URL"]))
+truck = garbagetruck.connect_sync()
 
 
-def upload(picture: bytes) -> int:
-    with garbagetruck.temp_file(PLACE, suffix=".png", grace=DRAFT_TIME) as photo:
-        s3.put_object(Bucket=photo.bucket, Key=photo.key, Body=picture)
-        [(photo_id,)] = sql("INSERT INTO photos (key, state) VALUES (%s, 'pending') RETURNING id", photo.key)
-        queue.enqueue(edit, photo.hand_over("7d"), retry=Retry(3), description=f"edit photo {photo_id}")
-    return int(photo_id)
+def upload(picture: bytes) -> UUID:
+    photo = uuid4()
+    lease = truck.acquire(f"drafts/{photo}", ttl=DRAFT_TIME, cleanup=f"app:id={photo}")
+    key = store(picture)
+    sql("INSERT INTO photos VALUES (%s, %s, 'pending', %s)", photo, key, lease.fencing_token)
+    queue.enqueue(edit, photo, key, retry=Retry(3))
+    return photo
 
 
-def edit(ticket: str) -> None:
+def save(photo: UUID) -> None:
+    if not sql("UPDATE photos SET state = 'saved' WHERE id = %s RETURNING id", photo):
+        raise LookupError(f"photo {photo} has expired")
+
+
+def edit(photo: UUID, key: str) -> None:
     """The worker's job. It is safe to repeat, because only the first run finds a row with the original's key."""
-    with garbagetruck.use(ticket) as original:
-        picture = s3.get_object(Bucket=original.bucket, Key=original.key)["Body"].read()
-        replace(original.key, shrink(picture))
-        original.end_ticket()
-
-
-def save(photo_id: int) -> None:
-    if not sql("UPDATE photos SET state = 'saved' WHERE id = %s RETURNING id", photo_id):
-        raise LookupError(f"photo {photo_id} has expired")
+    with (
+        truck.session(ttl="10s") as session,
+        session.lease(f"drafts/{photo}", cleanup=f"app:id={photo}", grace=DRAFT_TIME),
+    ):
+        if sql("SELECT id FROM photos WHERE key = %s", key):
+            picture = s3.get_object(Bucket="media", Key=key)["Body"].read()
+            replace(key, shrink(picture))
 
 
 def replace(old_key: str, picture: bytes) -> None:
-    with garbagetruck.temp_file(PLACE, suffix=".png", grace=DRAFT_TIME) as photo:
-        s3.put_object(Bucket=photo.bucket, Key=photo.key, Body=picture)
-        sql("UPDATE photos SET key = %s WHERE key = %s", photo.key, old_key)
+    sql("UPDATE photos SET key = %s WHERE key = %s", store(picture), old_key)
 
 
-def delete(photo_id: int) -> None:
-    sql("DELETE FROM photos WHERE id = %s", photo_id)
+def delete(photo: UUID) -> None:
+    sql("DELETE FROM photos WHERE id = %s", photo)
+
+
+def store(picture: bytes) -> str:
+    key = f"photos/{uuid4().hex}.png"
+    s3.put_object(Bucket="media", Key=key, Body=picture)
+    return key
 
 
 def sql(statement: str, *values: object) -> list[tuple[Any, ...]]:

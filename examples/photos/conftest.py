@@ -6,8 +6,6 @@ The bucket and the queue are mocks.
 """
 
 import os
-import subprocess
-import sys
 import tomllib
 from importlib import import_module
 from pathlib import Path
@@ -22,7 +20,6 @@ pytest_plugins = ["garbagetruck.testing"]
 
 HANDLERS = Path(__file__).with_name("handlers.toml")
 SCHEMA = Path(__file__).with_name("schema.sql")
-GARBAGETRUCK = Path(sys.executable).with_name("garbagetruck")
 
 
 @pytest.fixture
@@ -32,12 +29,10 @@ def database(monkeypatch):
     url = urlsplit(server_url)._replace(path=name).geturl()
     monkeypatch.setenv("DATABASE_URL", url)
     monkeypatch.setenv("CLEANER_DSN", url)
-    migration = subprocess.check_output([GARBAGETRUCK, "handler", "sql", "app", "--config", HANDLERS])  # noqa: S603
     with psycopg.connect(server_url, autocommit=True) as server:
         server.execute(f"CREATE DATABASE {name}")
         with psycopg.connect(url) as connection:
             connection.execute(SCHEMA.read_text())
-            connection.execute(migration)
         yield
         server.execute(f"DROP DATABASE {name} WITH (FORCE)")
 

@@ -1,5 +1,6 @@
 CREATE TABLE photos (
-    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    id uuid PRIMARY KEY,
     key text NOT NULL UNIQUE,
-    state text NOT NULL
+    state text NOT NULL,
+    fencing_token bigint NOT NULL
 );

@@ -4,7 +4,7 @@ import pytest
 
 
 def deleted_keys(cluster):
-    return [cleanup.parameters["key"] for cleanup in cluster.cleanups]
+    return [cleanup.parameters["key"] for cleanup in cluster.cleanups if cleanup.handler == "s3"]
 
 
 def test_object_goes_a_week_after_its_row(app, garbagetruck_cluster):
@@ -20,13 +20,13 @@ def test_object_goes_a_week_after_its_row(app, garbagetruck_cluster):
     assert deleted_keys(garbagetruck_cluster) == [key]
 
 
-def test_abandoned_upload_goes_with_its_row(app, garbagetruck_cluster):
+def test_abandoned_draft_loses_its_row_and_then_its_object(app, garbagetruck_cluster):
     photo = app.upload(b"a picture")
     [(key,)] = app.sql("SELECT key FROM photos")
 
-    garbagetruck_cluster.advance("7d")  # no worker takes the ticket
-    assert deleted_keys(garbagetruck_cluster) == []
     garbagetruck_cluster.advance("2d")
-    assert deleted_keys(garbagetruck_cluster) == [key]
     with pytest.raises(LookupError):
         app.save(photo)
+    assert deleted_keys(garbagetruck_cluster) == []
+    garbagetruck_cluster.advance("7d")
+    assert deleted_keys(garbagetruck_cluster) == [key]

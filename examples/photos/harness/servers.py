@@ -111,10 +111,10 @@ class Servers:
         (self._folder / "handlers.toml").write_text(tomlkit.dumps(document), encoding="utf-8")
 
     def _migrate(self) -> None:
-        migration = self._run(*GARBAGETRUCK[-2:], "handler", "sql", "app", "--config", "handlers.toml")
+        """Create the table. The nodes may read it for their surveys, and delete in it for the statement `draft`."""
         with psycopg.connect(self._variables["DATABASE_URL"]) as database:
             database.execute((EXAMPLE / "schema.sql").read_text(encoding="utf-8"))
-            database.execute(migration)
+            database.execute("GRANT SELECT, DELETE ON photos TO cleaner")
 
     def _start_cluster(self) -> None:
         self._start("cluster", *GARBAGETRUCK, "up", "--data-dir=cluster", "--base-port=0", "--handlers=handlers.toml")

@@ -1,18 +1,19 @@
 """A program that plays the customers, and checks each step in the bucket and the table. A failure ends it."""
 
 import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from uuid import UUID
 
 import psycopg
 from rq import Worker
 from rq.command import send_kill_horse_command
 
-import garbagetruck
 from examples.photos import app
 from examples.photos.harness.servers import stop
 from examples.upload_workflow.harness.customers import paint
@@ -24,80 +25,93 @@ POLL_S = 0.1
 
 
 def main() -> None:
-    picture = paint(1)
-    photo = app.upload(picture)
-    require("the upload is stored", read(key_of(photo)) == picture)
-    say("upload", "The object is in MinIO, its pending row in PostgreSQL, and its ticket in Redis.")
-
     with ExitStack() as stack:
-        edit_with_a_crash(photo, stack)
-        require("the result is right", read(key_of(photo)) == shrink(picture))
-        say("edit", "The job ran again with the same ticket. The row names its result.")
+        photo = upload_and_edit_with_a_crash(start_worker(stack))
         save_one_and_abandon_another(photo)
     replace(photo)
-    delete(photo)
+    delete_and_restore(photo)
 
 
-def edit_with_a_crash(photo: int, stack: ExitStack) -> None:
-    """Start the worker, kill its job after that has written its result, and wait for the job's second run."""
-    original = key_of(photo)
-    with psycopg.connect(os.environ["DATABASE_URL"]) as obstacle, Path("worker.log").open("wb") as log:
-        obstacle.execute("SELECT FROM photos FOR UPDATE")  # the job will stop at its UPDATE
+def start_worker(stack: ExitStack) -> subprocess.Popen[bytes]:
+    with Path("worker.log").open("wb") as log:
         process = subprocess.Popen([*python(), "-m", "rq.cli", "worker"], stdout=log, stderr=log)  # noqa: S603 - our own
-        stack.callback(stop, process)
+    stack.callback(stop, process)
+    wait_until("the worker runs", lambda: bool(Worker.all(connection=app.queue.connection)))
+    return process
+
+
+def upload_and_edit_with_a_crash(worker: subprocess.Popen[bytes]) -> UUID:
+    """Kill the job after it has written its result, and wait for its second run."""
+    worker.send_signal(signal.SIGSTOP)  # until the obstacle stands
+    photo = app.upload(paint(1))
+    original = key_of(photo)
+    require("the upload is stored", read(original) == paint(1))
+    say("upload", "The object is in MinIO, its pending row in PostgreSQL, and its job in Redis. A lease holds the row.")
+
+    with psycopg.connect(os.environ["DATABASE_URL"]) as obstacle:
+        obstacle.execute("SELECT FROM photos FOR UPDATE")  # the job will stop at its UPDATE
+        worker.send_signal(signal.SIGCONT)
         wait_until("the job has written its result", lambda: objects() != {original})
         (leftover,) = objects() - {original}
-        (worker,) = Worker.all(connection=app.queue.connection)
-        send_kill_horse_command(app.queue.connection, worker.name)
-        wait_until("the job runs again", lambda: objects() > {original, leftover})
+        (registered,) = Worker.all(connection=app.queue.connection)
+        send_kill_horse_command(app.queue.connection, registered.name)
+        wait_until("the job runs again", lambda: bool(objects() - {original, leftover}))
     say("crash", "The worker's job was killed with SIGKILL, and left an object that no row names.")
+
     wait_until("the photo is edited", lambda: key_of(photo) != original)
     require("the row names the second run's result", key_of(photo) != leftover)
+    require("the result is right", read(key_of(photo)) == shrink(paint(1)))
+    say("edit", "The job ran again. The row names its result.")
+    return photo
 
 
-def save_one_and_abandon_another(photo: int) -> None:
+def save_one_and_abandon_another(photo: UUID) -> None:
     app.save(photo)
-    saved = key_of(photo)
     draft = app.upload(paint(2))
     wait_until("the draft is edited", lambda: read(key_of(draft)) == shrink(paint(2)))
+    abandoned = key_of(draft)
 
-    wait_until("only the saved photo is left", lambda: objects() == {saved})
-    wait_until("the cluster has forgotten the saved photo", lambda: not is_tracked())
-    require("the saved photo stays", objects() == {saved} and key_of(photo) == saved)
-    say("save", "The row alone holds the edited photo. The original and the crash's leftover are gone.")
-    require("the draft's row went with its object", not key_of(draft))
-    say("abandon", "Nobody saved a second upload. Its row and its objects are gone.")
+    wait_until("all leases have ended, and their cleanups have run", lambda: not has_drafts())
+    require("the saved photo stays", read(key_of(photo)) == shrink(paint(1)))
+    say("save", "The photo was saved, so its row outlived its leases.")
+    require("the draft's row is gone", not key_of(draft))
+    wait_until("the draft's object is gone", lambda: abandoned not in objects())
+    say("abandon", "Nobody saved a second upload. Its row went with its leases, and its object followed.")
 
 
-def replace(photo: int) -> None:
+def replace(photo: UUID) -> None:
     old = key_of(photo)
     app.replace(old, paint(3))
-    require("the undo window holds the old object", objects() == {old, key_of(photo)})
-    wait_until("the old object is gone", lambda: old not in objects())
-    wait_until("the cluster has forgotten the new object", lambda: not is_tracked())
+    require("the undo window holds the old object", old in objects())
+    wait_until("only the new object is left", lambda: objects() == {key_of(photo)})
     require("the new object stays", read(key_of(photo)) == paint(3))
-    say("replace", "The row names a new object. The old one went after the undo window.")
+    say("replace", "The row names a new object. The old one is gone, like the originals and the crash's leftover.")
 
 
-def delete(photo: int) -> None:
+def delete_and_restore(photo: UUID) -> None:
     key = key_of(photo)
+    (backup,) = app.sql("SELECT * FROM photos")
     app.delete(photo)
     require("the undo window holds the deleted photo", objects() == {key})
-    wait_until("the bucket is empty", lambda: not objects())
-    require("the table is empty", not app.sql("SELECT FROM photos"))
-    require("the old version stays", "Versions" in app.s3.list_object_versions(Bucket="media", Prefix=key))
-    say("delete", "A plain DELETE removed the row, and its object followed. The bucket is empty.")
+    wait_until("the bucket has no photo", lambda: not objects())
+    say("delete", "A plain DELETE removed the row, and its object followed. The bucket has no photo left.")
+
+    app.sql("INSERT INTO photos VALUES (%s, %s, %s, %s)", *backup)
+    wait_until("the photo is back", lambda: read(key) == paint(3))
+    require("no other object is back", objects() == {key})
+    say("restore", "The row was restored from a backup, and its photo came back by itself.")
 
 
-def key_of(photo_id: int) -> str:
+def key_of(photo: UUID) -> str:
     """Return the key in the photo's row, or an empty string if the row is gone."""
-    rows = app.sql("SELECT key FROM photos WHERE id = %s", photo_id)
+    rows = app.sql("SELECT key FROM photos WHERE id = %s", photo)
     return str(rows[0][0]) if rows else ""
 
 
 def objects() -> set[str]:
-    """Return the keys in the bucket, without those of which only an old version is left."""
-    return {each["Key"] for each in app.s3.list_objects_v2(Bucket="media").get("Contents", [])}
+    """Return the keys of the pictures in the bucket, without those of which only an old version is left."""
+    listed = app.s3.list_objects_v2(Bucket="media").get("Contents", [])
+    return {each["Key"] for each in listed if each["Key"].endswith(".png")}
 
 
 def read(key: str) -> bytes:
@@ -107,10 +121,8 @@ def read(key: str) -> bytes:
     return b""
 
 
-def is_tracked() -> bool:
-    """Return True if the cluster has a record of any object."""
-    with garbagetruck.connect_sync() as truck:
-        return bool(list(truck.resources.list()))
+def has_drafts() -> bool:
+    return any(each.name.startswith("drafts/") for each in app.truck.resources.list())
 
 
 def wait_until(expected: str, is_true: Callable[[], bool]) -> None:
