@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A deletion is sent once. The retries of the library and of aiohttp are off, and no redirect is followed.
+- A cleanup's deletion is sent once. The retries of the library and of aiohttp are off, and no redirect is followed.
 - The deletion of a blob carries `If-Match`, and that of a snapshot or version carries its id (I5).
   Uncommitted blocks have neither, so their identity is marked as unfenced.
 - Every failure is raised as an `AzureError`, whose text has no secret.
@@ -18,6 +18,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from http import HTTPStatus
 from typing import Any, Self
+from urllib.parse import urlencode
 
 import aiohttp
 from azure.core import MatchConditions, exceptions
@@ -25,7 +26,7 @@ from azure.core.credentials import AzureNamedKeyCredential
 from azure.core.pipeline import PipelineRequest, PipelineResponse
 from azure.core.pipeline.transport import AioHttpTransport
 from azure.storage.blob import BlobProperties
-from azure.storage.blob.aio import ContainerClient
+from azure.storage.blob.aio import ContainerClient, LinearRetry
 
 from garbagetruck.base.printing import HIDDEN
 from garbagetruck.base.tls import accept_common_authorities
@@ -50,6 +51,7 @@ from garbagetruck.cluster.handlers.azure.errors import (
     HierarchicalError,
     classify_answer,
 )
+from garbagetruck.cluster.handlers.azure.listing import RETRY_DELAY_S, describe_blob
 from garbagetruck.cluster.handlers.http import send_once
 from garbagetruck.cluster.handlers.services import format_response_excerpt, retry_after_s
 
@@ -65,9 +67,10 @@ _DEVELOPERS_CREDENTIALS = ("broker", "cli", "developer_cli", "powershell", "shar
 
 
 class Connection:
-    """Sends requests to the containers of one account. Use it with `async with`."""
+    """Sends requests to the containers of one account. Use it with `async with`. Only a survey has `retries`."""
 
-    def __init__(self, account: Account, containers: Iterable[str]) -> None:
+    def __init__(self, account: Account, containers: Iterable[str], *, retries: int = 0) -> None:
+        self._retries = retries
         self._account = account
         self._names = tuple(containers)
         self._clients: dict[str, ContainerClient] = {}
@@ -87,9 +90,10 @@ class Connection:
                 session=session, session_owner=False, connection_timeout=CONNECT_S_MAX, read_timeout=ANSWER_S_MAX
             )
             credential = await self._open_credential(opened, transport)
+            retry = LinearRetry(RETRY_DELAY_S, self._retries, random_jitter_range=0)
             for name in self._names:
                 self._clients[name] = ContainerClient(
-                    self._account.url, name, credential, transport=transport, retry_total=0, permit_redirects=False
+                    self._account.url, name, credential, transport=transport, retry_policy=retry, permit_redirects=False
                 )
             self._opened = opened.pop_all()
         return self
@@ -129,6 +133,17 @@ class Connection:
         self, container: str, prefix: str, include: Sequence[str], page_size: int
     ) -> AsyncGenerator[tuple[list[Entry], bool]]:
         """Yield the pages of a listing, each with whether more follow. A page may be empty although more follow."""
+        token = ""
+        has_more = True
+        while has_more:
+            entries, token = await self.list_page(container, prefix, include, page_size, token)
+            has_more = bool(token)
+            yield entries, has_more
+
+    async def list_page(
+        self, container: str, prefix: str, include: Sequence[str], page_size: int, token: str
+    ) -> tuple[list[Entry], str]:
+        """Return one page of a listing, and the token of the next one. The first page has none, nor has the end."""
         listing = self._clients[container].list_blobs(
             prefix or None,
             [*include, "legalhold", "immutabilitypolicy"],
@@ -136,15 +151,40 @@ class Connection:
             response_format="xml",  # the hook reads it
             raw_response_hook=_check_listing,
         )
-        pages: Any = listing.by_page()
-        has_more = True
-        while has_more:
-            with self._convert_errors(Action.LIST):
-                entries = [_to_entry(each, include) async for each in await anext(pages)]
-            if not all(each.key.startswith(prefix) for each in entries):
-                raise AzureError("listing returned a blob that is not below the requested prefix")
-            has_more = bool(pages.continuation_token)
-            yield entries, has_more
+        pages: Any = listing.by_page(token or None)
+        with self._convert_errors(Action.LIST):
+            entries = [_to_entry(each, include) async for each in await anext(pages)]
+        if not all(each.key.startswith(prefix) for each in entries):
+            raise AzureError("listing returned a blob that is not below the requested prefix")
+        return entries, pages.continuation_token or ""
+
+    async def read(self, container: str, key: str) -> bytes | None:
+        """Return a blob's content, or None if Azure says that there is no such blob."""
+        try:
+            with self._convert_errors(Action.DOWNLOAD):
+                download = await self._clients[container].download_blob(key)
+                return await download.readall()
+        except AzureError as error:
+            if error.code != BLOB_NOT_FOUND:
+                raise
+        return None
+
+    async def write(self, container: str, key: str, content: bytes) -> Entry:
+        """Create or replace a blob."""
+        with self._convert_errors(Action.WRITE):
+            written = await self._clients[container].get_blob_client(key).upload_blob(content, overwrite=True)
+            return Entry(key=key, etag=written["etag"].strip('"'), is_versioned=bool(written.get("version_id")))
+
+    async def undelete(self, container: str, key: str) -> None:
+        with self._convert_errors(Action.WRITE):
+            await self._clients[container].get_blob_client(key).undelete_blob()
+
+    async def copy_version(self, container: str, version: Entry) -> None:
+        """Make a new blob from an old version, with its properties and metadata, unless the key has a blob."""
+        blob = self._clients[container].get_blob_client(version.key)
+        source = f"{blob.url}{'&' if self._account.sas else '?'}{urlencode({'versionid': version.id})}"
+        with self._convert_errors(Action.WRITE):
+            await blob.start_copy_from_url(source, match_condition=MatchConditions.IfMissing)
 
     async def delete(self, container: str, entry: Entry, *, with_snapshots: bool = False) -> Deleted:
         """Delete one entry. A soft-deleted snapshot or version is deleted permanently."""
@@ -263,6 +303,7 @@ def _to_entry(listed: BlobProperties, include: Sequence[str]) -> Entry:
         size=listed.size or 0,
         is_soft_deleted=is_soft_deleted,
         kept_until_s=until_s,
+        described=describe_blob(listed),
         wait=wait_for_soft_delete(kind, until_s, "cannot delete it earlier")
         if cannot_be_purged
         else _find_wait(listed),
@@ -278,7 +319,14 @@ def _to_blob_entry(key: str, blob: BlobProperties) -> Entry:
     etag = (blob.etag or "").strip('"')
     if not etag or etag == "*" or " " in etag:
         raise AzureError("the answer has no ETag, so a late deletion could remove a newer blob")
-    return Entry(key=key, etag=etag, size=blob.size or 0, is_versioned=bool(blob.version_id), wait=_find_wait(blob))
+    return Entry(
+        key=key,
+        etag=etag,
+        size=blob.size or 0,
+        is_versioned=bool(blob.version_id),
+        wait=_find_wait(blob),
+        described=describe_blob(blob),
+    )
 
 
 def _find_wait(blob: BlobProperties) -> Wait | None:

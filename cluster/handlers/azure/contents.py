@@ -9,7 +9,7 @@ import math
 import re
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Self
 
 from garbagetruck.base.printing import format_moment
@@ -19,6 +19,8 @@ from garbagetruck.cluster.handlers.interface import ABSENT, NotYet
 from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.settings import UNFENCED
 from garbagetruck.cluster.handlers.witnesses import Retained, RetainedUntilDate
+from garbagetruck.survey.places.bucket import identify_object
+from garbagetruck.survey.places.lister import ListedObject
 
 DATED_AGAIN_S_MAX = 3_600.0
 """The longest pause of a cleanup that waits for a date, because an operator may end that wait earlier."""
@@ -93,6 +95,8 @@ class Entry:
     kept_until_s: float | None = None
     """About when Azure drops a soft-deleted copy, in seconds since 1970."""
     wait: Wait | None = None
+    described: ListedObject | None = field(default=None, compare=False)
+    """The entry as a survey knows it. It is set if Azure has listed or described the entry."""
 
     @property
     def fingerprint(self) -> str:
@@ -158,7 +162,8 @@ class Contents:
         """Return the observation for a claim. Raise `NotYet` if nothing may be deleted now."""
         if (not_yet := self.find_reason_to_wait()) is not None:
             raise not_yet
-        return Observation(self.identity, self.size_bytes)
+        blob = self.entries[0].described if self.entries and not self.location.is_prefix else None
+        return Observation(self.identity, self.size_bytes, sighted=blob and identify_object(blob))
 
     def find_reason_to_wait(self) -> NotYet | None:
         """Return why nothing may be deleted now, or None.

@@ -34,6 +34,8 @@ class Action(enum.Enum):
 
     READ = ("reading a blob's properties", "r", _CONTRIBUTOR)
     LIST = ("listing", "l", _CONTRIBUTOR)
+    DOWNLOAD = ("reading a blob", "r", _CONTRIBUTOR)
+    WRITE = ("writing", "w", _CONTRIBUTOR)
     DELETE = ("deleting", "d", _CONTRIBUTOR)
     DELETE_VERSION = ("deleting a version", "x", _OWNER)
     PURGE = ("deleting permanently", "y", _OWNER)

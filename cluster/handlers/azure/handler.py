@@ -17,13 +17,15 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import AttemptError, convert_import_errors
 from garbagetruck.cluster.handlers.azure.account import Account
-from garbagetruck.cluster.handlers.azure.checks import examine_containers, probe_containers, reach_account
+from garbagetruck.cluster.handlers.azure.checks import PROBE_NAME, examine_containers, probe_containers, reach_account
 from garbagetruck.cluster.handlers.azure.cleaner import Cleaner
 from garbagetruck.cluster.handlers.azure.contents import Contents
 from garbagetruck.cluster.handlers.azure.errors import AzureError
 from garbagetruck.cluster.handlers.azure.neighbours import Neighbours
 from garbagetruck.cluster.handlers.azure.options import parse_location
-from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots
+from garbagetruck.cluster.handlers.azure.place_client import open_place
+from garbagetruck.cluster.handlers.azure.undo import Undo
+from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots, to_key_prefix, wait_for_undo
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
     GroupHandler,
@@ -32,6 +34,7 @@ from garbagetruck.cluster.handlers.groups import (
     run_in_two_phases,
 )
 from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -40,6 +43,8 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.handlers.loop_thread import LoopThread
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
+from garbagetruck.cluster.handlers.references import NotBroughtBackError, PlaceCall
+lazy from garbagetruck.survey.places.interface import PlaceStore
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.azure.connection import Connection
@@ -60,6 +65,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
     _connection: Connection
     _cleaner: Cleaner
     _neighbours: Neighbours
+    _undo: Undo
 
     def __init__(self, name: str, account: Account, containers: Buckets) -> None:
         self._name = name
@@ -143,7 +149,15 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        return await self._run(partial(self._cleaner.clean, parse_location(call.parameters, self._containers), call))
+        location = parse_location(call.parameters, self._containers)
+        if isinstance(call, PlaceCall) and call.needs_undo and call.identity != ABSENT:
+            try:
+                problem = await self._run(partial(self._undo.find_problem, self._locate_probe(location)))
+            except AzureError as error:
+                return error.to_untouched_result()
+            if problem:
+                return wait_for_undo(problem)
+        return await self._run(partial(self._cleaner.clean, location, call))
 
     @override
     async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
@@ -172,6 +186,25 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
         except AzureError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
+    def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
+        """See `HoldsPlaces`."""
+        return partial(open_place, self._account, root["container"], folder)
+
+    async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
+        """See `HoldsPlaces`."""
+        location = parse_location(parameters, self._containers)
+        if self._thread is None:
+            raise NotBroughtBackError("the handler has not started")
+        try:
+            return await self._run(partial(self._undo.bring_back, location, handle, may_proceed))
+        except AzureError as error:
+            raise NotBroughtBackError(str(error)) from error
+
+    def _locate_probe(self, location: Location) -> Location:
+        """Return the key with which cleanups test the undo, in the configured prefix that has this location."""
+        prefixes = map(to_key_prefix, self._containers[location.bucket])
+        return Location(location.bucket, f"{next(filter(location.key.startswith, prefixes))}{PROBE_NAME}-cleanup")
+
     def _locate_if_ordinary(self, call: ObserveCall) -> Location | None:
         """Return a cleanup's location, or None if it is an erasure or is invalid. Then it is observed alone."""
         if call.is_final:
@@ -189,6 +222,7 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
         self._connection = await self._opened.enter_async_context(self._create_connection())
         self._cleaner = Cleaner(self._connection)
         self._neighbours = Neighbours(self._connection)
+        self._undo = Undo(self._connection)
 
     def _create_connection(self) -> Connection:
         with convert_import_errors():

@@ -117,7 +117,7 @@ class AzureLister:
         )
         pages = blobs.by_page(token or None)
         with self._convert_errors():
-            objects = list(map(_describe_blob, next(pages)))
+            objects = list(map(describe_blob, next(pages)))
         return Page(objects, pages.continuation_token)  # type: ignore[attr-defined]  # documented, but not typed
 
     def close(self) -> None:
@@ -166,7 +166,7 @@ def _check_listing(response: PipelineResponse[Any, Any]) -> None:
         raise ValueError("the answer lists no blobs")
 
 
-def _describe_blob(blob: BlobProperties) -> ListedObject:
+def describe_blob(blob: BlobProperties) -> ListedObject:
     # A hierarchical namespace lists its directories with this mark. Hadoop and BlobFuse also set it in flat accounts.
     metadata = {name.lower(): str(value).lower() for name, value in (blob.metadata or {}).items()}
     is_folder = metadata.get("hdi_isfolder") == "true"

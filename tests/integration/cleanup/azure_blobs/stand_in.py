@@ -17,8 +17,9 @@ from tests.integration.cleanup.azure_server import ACCOUNT
 
 CONTAINER = "media"
 RETENTION_DAYS = 6
-DATA_OWNER = frozenset({"read", "list", "delete", "version", "purge"})
-DATA_CONTRIBUTOR = frozenset({"read", "list", "delete"})
+WRITTEN_S = 1_700_000_000
+DATA_OWNER = frozenset({"read", "list", "write", "delete", "version", "purge"})
+DATA_CONTRIBUTOR = frozenset({"read", "list", "write", "delete"})
 
 
 @dataclass(eq=False)
@@ -31,6 +32,7 @@ class Copy:
     is_deleted: bool = False
     is_held: bool = False
     retained_until_s: float = 0.0
+    content: bytes = b"bytes"
 
 
 def refusal(status, code):
@@ -59,7 +61,7 @@ class StandIn:
 
     def put(self, key, **fields):
         number = next(self._numbers)
-        if old := self.find(key):
+        if old := next((each for each in self.copies if each.key == key and each.is_current), None):
             self._retire(old, is_overwritten=True)
         version = f"2027-01-01T00:00:00.{number:07}Z" if self.has_versioning else ""
         self.copies.append(Copy(key, f"0x{number:X}", version, **fields))
@@ -94,6 +96,10 @@ class StandIn:
             status, headers = 200, {"x-ms-is-hns-enabled": str(self.is_hierarchical).lower()}
         elif request.method == "DELETE":
             status, headers = self._delete(request.rel_url, {k.lower(): v for k, v in request.headers.items()})
+        elif request.method == "PUT" and "write" in self.rights:
+            status, headers = self._write(request, await request.read())
+        elif request.method == "GET" and not request.query.get("restype") and "read" in self.rights:
+            return self._read(_key_of(request.rel_url))
         elif request.method == "HEAD" and "read" in self.rights:
             status, headers = self._describe(_key_of(request.rel_url))
         else:
@@ -114,13 +120,42 @@ class StandIn:
         text = "".join(parts[lost_parts:]) + "--b--"
         return web.Response(status=202, body=text.encode(), headers={"Content-Type": "multipart/mixed; boundary=b"})
 
+    def _read(self, key):
+        status, headers = self._describe(key)
+        if status != 200:
+            return web.Response(status=status, headers=headers)
+        content = self.find(key).content
+        whole = {"Content-Range": f"bytes 0-{len(content) - 1}/{len(content)}"}
+        return web.Response(status=206, headers=headers | whole, body=content)
+
+    def _write(self, request, content):
+        key = _key_of(request.rel_url)
+        if request.query.get("comp") == "undelete":
+            own = [each for each in self.copies if each.key == key]
+            for each in own:
+                each.is_deleted = False
+            return (200, {}) if own else refusal(404, "BlobNotFound")
+        if request.headers.get("If-None-Match") == "*" and self.find(key):
+            return refusal(409, "BlobAlreadyExists")
+        if "x-ms-copy-source" not in request.headers:
+            blob = self.put(key, content=content)
+            return 201, {"ETag": f'"{blob.etag}"'} | ({"x-ms-version-id": blob.version} if blob.version else {})
+        url = URL(request.headers["x-ms-copy-source"], encoded=True)
+        wanted = (_key_of(url), url.query["versionid"], False)
+        source = next((each for each in self.copies if (each.key, each.version, each.is_deleted) == wanted), None)
+        if source is None:
+            return refusal(404, "CannotVerifyCopySource")
+        self.put(key, content=source.content)
+        return 202, {"x-ms-copy-status": "success"}
+
     def _describe(self, key):
         blob = self.find(key)
         if blob is None:
             return refusal(404, "BlobNotFound")
         headers = {
             "ETag": f'"{blob.etag}"',
-            "Content-Length": "5",
+            "Content-Length": str(len(blob.content)),
+            "Last-Modified": _format_date(WRITTEN_S),
             "x-ms-blob-type": "BlockBlob",
             "x-ms-version-id": blob.version,
             "x-ms-legal-hold": blob.is_held and "true",
@@ -152,7 +187,8 @@ class StandIn:
         properties = {
             "Etag": copy.etag,
             "ResourceType": self.is_hierarchical and "file",
-            "Content-Length": 5,
+            "Content-Length": str(len(copy.content)),
+            "Last-Modified": _format_date(WRITTEN_S),
             "BlobType": "BlockBlob",
             "RemainingRetentionDays": copy.is_deleted and RETENTION_DAYS,
             "LegalHold": copy.is_held and "true",
