@@ -57,7 +57,7 @@ def installed(request, tmp_path_factory):
 
 def test_readme_installs_from_a_clone(tmp_path):
     run("git", "clone", "--quiet", ROOT, tmp_path / "clone")
-    *installing, _ = blocks("README.md")[0].commands
+    installing = blocks("README.md")[0].commands
     virtual_environment(tmp_path / "new")
     script = "\n".join(["cd clone", *installing, "python -c 'import asyncpg'", "command -v garbagetruck"])
     output = shell(script.replace("~/", f"{tmp_path}/"), tmp_path)

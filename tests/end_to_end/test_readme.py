@@ -7,7 +7,7 @@ from tests.support.waiting import until
 
 
 def test_folder_goes_after_its_block(shared, tmp_path):
-    program, _ = blocks(ROOT / "README.md", "python")
+    (program,) = blocks(ROOT / "README.md", "python")
     (tmp_path / "readme.py").write_text(program)
     folder = shared.files / "readme"
     reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", GARBAGETRUCK_DIR=str(folder))

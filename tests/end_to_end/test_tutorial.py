@@ -8,13 +8,11 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import psycopg
 import pytest
 
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import processes_of
 from tests.cluster_fixtures.ports import free_base_port
-from tests.support.references import postgres_server
 from tests.support.waiting import until
 
 PAGE = (ROOT / "docs/learn/tutorial.md").read_text(encoding="utf-8")
@@ -28,19 +26,18 @@ def files():
 def steps():
     """Each command, with a pattern of the output that the page shows."""
     for block in re.findall(r"(?s)```console\n(.*?)```", PAGE):
-        for command, shown in re.findall(r"(?m)^\$ (.*<<EOF\n(?:.*\n)*?EOF|.*)\n((?:[^$].*\n)*)", block):
+        for command, shown in re.findall(r"(?m)^\$ (.*)\n((?:[^$].*\n)*)", block):
             lines = [re.escape(" ".join(each.split())).replace("…", ".*") for each in shown.splitlines() if each != "…"]
             yield command, r"\n(?:.*\n)*?".join(f"^{each}$" for each in lines)
 
 
 def runs_of_the_cluster():
-    """The steps in lists, each of which begins with `up`. The tests' environment already has what pip would install."""
+    """The steps in lists, each of which begins with `up`."""
     runs = []
     for command, shown in steps():
         if command.startswith("garbagetruck up"):
             runs.append([])
-        if not command.startswith("pip install"):
-            runs[-1].append((command, shown))
+        runs[-1].append((command, shown))
     return runs
 
 
@@ -71,28 +68,14 @@ def terminal(folder, screen, variables):
                     os.killpg(shell.pid, signal.SIGINT)
 
 
-@pytest.fixture
-def database():
-    """The address of an empty database whose owner is no superuser, and the folder that has `psql`."""
-    with (
-        postgres_server() as server,
-        psycopg.connect(server.dsn, password=server.password_file.read_text(), autocommit=True) as administrator,
-    ):
-        administrator.execute("CREATE ROLE ann LOGIN PASSWORD 'secret'")
-        administrator.execute("CREATE DATABASE trial OWNER ann")
-        yield f"postgresql://ann:secret@localhost:{server.port}/trial", server.programs
-
-
 @pytest.mark.long
-def test_tutorial_works_as_printed(tmp_path, database):
-    url, programs = database
+def test_tutorial_works_as_printed(tmp_path):
     folder, port = tmp_path / "tutorial", free_base_port(3)
     folder.mkdir()
     for name, content in files():
         (folder / name).write_text(content)
     variables = os.environ | {
-        "PATH": f"{Path(sys.executable).parent}:{programs}:{os.environ['PATH']}",
-        "DATABASE_URL": url,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "LC_ALL": "C.UTF-8",
         "GARBAGETRUCK_UP_BASE_PORT": str(port),
         "GARBAGETRUCK_ENDPOINTS": ",".join(f"127.0.0.1:{port + number}" for number in (1, 2, 3)),
