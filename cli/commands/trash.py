@@ -138,8 +138,7 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     Nothing is overwritten. If the filters match several versions of a path, the newest comes back. The cluster does
     not track a restored thing until it is leased again.
 
-    If rows held the file, a tombstone in their database keeps rows from referring to it for up to a day after its
-    deletion. `resource explain PATH` shows that, and `garbagetruck docs undo` says how to lift it.
+    A file that rows held is deleted again after a new undo window, unless a row refers to it by then.
     """
     selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
@@ -157,6 +156,11 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
                 trashed_at = shapes.format_unix_ms_as_local_time(entry.trashed_ms)
                 which = f"the newest of {versions[entry.path]} versions, trashed at {trashed_at}"
                 print_note(f"{entry.path}: this is {which}; --until chooses an older one")
+        if held := sum(each.is_undo for each in done):
+            print_note(
+                f"Rows held {counted(held, 'file')}. Such a file is deleted again after a new undo window,"
+                " unless a row refers to it by then."
+            )
         code = _print_result(
             invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored"
         )
@@ -201,6 +205,10 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
             remedy = pods.choose_remedy("mount its disk", in_pod="the container's `volumeMounts`")
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and {remedy}")
         found = _find_selected_entries(trash, selection)
+        if held := sum(each.is_undo for each in found.entries):
+            print_note(
+                f"Rows held {counted(held, 'file')}. Once it is purged, such a file can no longer come back with its row."
+            )
         if found.entries and not dry_run:
             invocation.confirm(
                 f"This deletes {_summarize_entries(found.entries)} from the trash of {trash.root.real} for good."

@@ -101,7 +101,7 @@ class FolderPlace:
         self._put_off = []
         self._mount_points = {each.point.removeprefix(f"{self.real.rstrip('/')}/") for each in read_mounts()}
         try:
-            top = _open_folder(self.real)
+            top = self.open_top()
             try:
                 yield from self._walk_entries(top, _Folder("", os.fstat(top).st_dev, 0), depth=1)
                 while self._put_off:
@@ -111,6 +111,10 @@ class FolderPlace:
                 os.close(top)
         except OSError as error:
             raise self._explain_unlistable(error) from error
+
+    def open_top(self) -> int:
+        """Return a new descriptor of the place's own folder."""
+        return _open_folder(self.real)
 
     def _walk_folder(self, parent: int, way: str, folder: _Folder, depth: int) -> Iterator[File | Skipped]:
         try:

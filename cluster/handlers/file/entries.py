@@ -7,7 +7,8 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Iterator
+import struct
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -47,6 +48,13 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 
 LOCK_WAIT_S = 10.0
 
+_ACL = "system.posix_acl_access"
+_ACL_VERSION = struct.pack("<I", 2)
+_ACL_ENTRY = struct.Struct("<HHI")
+"""The kind of an entry, its rights, and the id of its user or group."""
+_NO_ID = 0xFFFF_FFFF
+_ACL_OWNER, _ACL_USER, _ACL_GROUP, _ACL_MASK, _ACL_OTHERS = 1, 2, 4, 16, 32
+
 _RUN_IN_CLEANER = "run this through `kubectl exec` in a pod of the node or worker, which has the right `runAsUser`"
 
 
@@ -79,6 +87,10 @@ class Entry:
     def path(self) -> str:
         """The entry's original path relative to the root, or "" if its metadata is lost."""
         return "" if self.note is None else self.note.path
+
+    @property
+    def is_undo(self) -> bool:
+        return self.note is not None and self.note.is_undo
 
     @property
     def is_purging(self) -> bool:
@@ -134,10 +146,10 @@ class RootTrash:
                     yield from read_shard_entries(shard)
 
     def find_entry(self, name: str) -> Entry | None:
-        if self._trash is None:
+        if self._trash is None or not NAME.fullmatch(name):
             return None
         with _convert_to_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
-            return next((each for each in read_shard_entries(shard) if each.name == name), None)
+            return _read_entry(shard, name)
         return None
 
     def check_restorable(self, entry: Entry) -> None:
@@ -149,11 +161,16 @@ class RootTrash:
 
     def restore(self, entry: Entry) -> None:
         """Move an entry back to its original path, and create any missing parent folders."""
+        if not self.restore_if(entry, lambda: True):
+            raise TrashError("another process has just purged or restored this entry")
+
+    def restore_if(self, entry: Entry, may_proceed: Callable[[], bool]) -> bool:
+        """Restore an entry. Return False if it has left the trash, or if `may_proceed` says no under its lock."""
         assert self._trash is not None, "the trash must be open if it has an entry"
         note, parents, name = self._resolve_destination(entry)
         with _convert_to_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
-            if shard.lstat(entry.name) is None:
-                raise TrashError("another process has just purged or restored this entry")
+            if shard.lstat(entry.name) is None or not may_proceed():
+                return False
             if shard.is_partly_purged(entry.key):
                 raise TrashError("it is partly purged")
             with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
@@ -164,6 +181,7 @@ class RootTrash:
                 with contextlib.suppress(FileNotFoundError):
                     rename_no_replace(shard.descriptor, entry.key.encode(), f"{entry.key}.{RESTORED}".encode())
                 move(shard.descriptor, entry.name.encode(), parent, name, by_link=True)
+        return True
 
     def purge(self, entry: Entry) -> None:
         """Delete an entry permanently."""
@@ -254,20 +272,25 @@ def _find_trusted_owner(root: str, folder: int, trash: os.stat_result) -> int:
 
 def read_shard_entries(shard: Shard) -> Iterator[Entry]:
     """Yield an `Entry` for each trashed file and folder in a shard."""
-    for found in filter(None, map(NAME.fullmatch, shard.list_names())):
-        if found["part"] in (None, RESTORED):
-            continue
-        name = found[0]
-        note = shard.read_note(found["key"])
-        if (status := shard.lstat(name)) is None:
-            continue
-        if note is not None and found["part"] != PURGING and name != trash_entry_name(found["key"], note):
-            note = None  # The stored metadata does not match this entry's name, so it cannot be trusted.
-        trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
-        if stat.S_ISDIR(status.st_mode):
-            yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), compute_freed_size(status))
-        else:
-            yield Entry(name, note, trashed_ms, status.st_size, gain=compute_freed_size(status))
+    for name in shard.list_names():
+        if entry := _read_entry(shard, name):
+            yield entry
+
+
+def _read_entry(shard: Shard, name: str) -> Entry | None:
+    """Return the entry with this name, or None if the name is missing, or is not that of a trashed file or folder."""
+    found = NAME.fullmatch(name)
+    if found is None or found["part"] in (None, RESTORED):
+        return None
+    note = shard.read_note(found["key"])
+    if (status := shard.lstat(name)) is None:
+        return None
+    if note is not None and found["part"] != PURGING and name != trash_entry_name(found["key"], note):
+        note = None  # The stored metadata does not match this entry's name, so it cannot be trusted.
+    trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
+    if stat.S_ISDIR(status.st_mode):
+        return Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), compute_freed_size(status))
+    return Entry(name, note, trashed_ms, status.st_size, gain=compute_freed_size(status))
 
 
 def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, user: int, group: int) -> None:
@@ -285,10 +308,26 @@ def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, us
             with contextlib.suppress(PermissionError):  # Only the superuser may change a folder's owner.
                 os.fchown(folder, *owners)
         os.fchmod(folder, stat.S_IMODE(mode) | stat.S_IRWXU)
+        if os.fstat(folder).st_uid != user:
+            with contextlib.suppress(OSError):  # Some file systems have no ACLs.
+                _admit_former_owner(folder, user, mode)
     try:
         rename_no_replace(above, temporary_name, name)
     except FileExistsError:
         os.rmdir(temporary_name, dir_fd=above)
+
+
+def _admit_former_owner(folder: int, user: int, mode: int) -> None:
+    """Give a user the rights of the folder's group by an ACL, since that user need not be a member of the group."""
+    group = mode >> 3 & 0o7
+    by_mode = {_ACL_OWNER: 0o7, _ACL_GROUP: group, _ACL_MASK: group, _ACL_OTHERS: mode & 0o7}
+    rights = {(kind, _NO_ID): granted for kind, granted in by_mode.items()}
+    if _ACL in os.listxattr(folder):  # It is inherited from the folder above.
+        inherited = _ACL_ENTRY.iter_unpack(os.getxattr(folder, _ACL).removeprefix(_ACL_VERSION))
+        rights |= {(kind, who): granted for kind, granted, who in inherited}
+    rights[_ACL_USER, user] = 0o7
+    entries = (_ACL_ENTRY.pack(kind, granted, who) for (kind, who), granted in sorted(rights.items()))
+    os.setxattr(folder, _ACL, _ACL_VERSION + b"".join(entries))
 
 
 @contextlib.contextmanager

@@ -52,6 +52,7 @@ from garbagetruck.cluster.handlers.file.retention import Retention, read_retenti
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
+from garbagetruck.cluster.handlers.file.undo import bring_back
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
     may_be_reused_from_nfs_cache,
@@ -80,6 +81,7 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.problems import HandlerProblem, HandlerProblemError
+from garbagetruck.cluster.handlers.references import NotBroughtBackError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_options
 from garbagetruck.cluster.handlers.witnesses import Witness
 lazy from garbagetruck.cluster.handlers.file import place_store
@@ -340,13 +342,22 @@ class FileHandler(GroupHandler, InspectingHandler):
 
     def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
         name = root["root"]
-        return partial(place_store.FolderStore, self._states[name].root.real, folder, has_trash=self.has_trash(name))
+        state = self._states[name]
+        try:
+            self._get_root_identity(name)
+        except RootChangedError as error:
+            state = RootState(state.root, problem=HandlerProblem(str(error)))
+        return partial(place_store.FolderStore, state, folder, self._retentions[name])
 
     async def bring_back(self, parameters: Mapping[str, str], handle: str, may_proceed: Callable[[], bool]) -> bool:
         place = locate(parameters, self._roots)
-        return await self._run_blocking(
-            partial(place_store.bring_back, place.root.real, place.path, handle, may_proceed)
-        )
+        owner = self._states[place.root.name].owner
+        try:
+            self._get_root_identity(place.root.name)
+            queue = self._get_or_create_queue(self._erasures, place.root, 1)
+            return await queue(partial(bring_back, place, handle, owner, may_proceed))
+        except RootChangedError as error:
+            raise NotBroughtBackError(str(error)) from error
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
         """Return what the root and its trash have of the target. See `TraceFinder`."""

@@ -7,7 +7,7 @@ cannot shorten the period, either at trashing or at purging.
 A pause of the cleanups keeps an entry beyond that time (see `MayPurge`). A folder whose purge has begun is finished.
 
 A shortage of free space can shorten the period, even during a pause (see floor.py). Every node then purges the oldest
-entries first, one at a time.
+entries first, one at a time, but none that a place relies on.
 
 Two kinds of scan list the whole trash: a *pass* purges what is due, and a *survey* measures the trash (see survey.py).
 
@@ -162,7 +162,7 @@ class Purger:
         """
         self._room = Room(floor)
         self._size = Size()
-        """The size of the trash, according to the latest completed measurement."""
+        """What an early purge could free, according to the latest completed measurement."""
         self._pass: _Pass | None = None
         self._survey = Survey([], {}, 0)
         self._oldest: list[Entry] = []
@@ -261,7 +261,7 @@ class Purger:
     def _measure_trash(self, trash: Trash, now_ms: int) -> None:
         """Continue the scan that measures the trash and finds its oldest entries, or start a new scan if one is due."""
         if self._survey.has_ended():
-            needs_more = self._survey.entries and not self._oldest and self._needs_purge(trash)
+            needs_more = self._survey.size.inodes and not self._oldest and self._needs_purge(trash)
             if now_ms < self._next_survey_ms and not needs_more:
                 return
             oldest_max = OLDEST_MAX if self.floor else 0

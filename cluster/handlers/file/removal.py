@@ -32,6 +32,8 @@ Deleting needs no free space. If a minimum free space is configured and the tras
 without a trash. If there is no room even for the tombstone's name, the target is removed under its original name, and
 only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
+A file that rows held (`PlaceCall.needs_undo`) leaves its path only for the trash. Where that cannot be, it waits.
+
 Except on NFS, the disk blocks of a removed file are freed after the lock is released, so that a huge file delays
 nobody. An attempt that has removed a file passes the lock on to the next attempt of its hop (hops.py), unless step 6
 applies. Any other attempt releases it.
@@ -68,6 +70,7 @@ from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
 from garbagetruck.cluster.handlers.file.remnants import Label
+from garbagetruck.cluster.handlers.file.retention import Retention
 from garbagetruck.cluster.handlers.file.roots import find_mount_within
 from garbagetruck.cluster.handlers.file.sizes import compute_freed_file_bytes, measure_folder_bytes
 from garbagetruck.cluster.handlers.file.trash import (
@@ -82,6 +85,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     trash_entry_name,
     trash_entry_path,
 )
+from garbagetruck.cluster.handlers.file.undo import find_undo_problem
 from garbagetruck.cluster.handlers.file.walk import (
     FINGERPRINT_BYTES,
     NO_ROOM,
@@ -121,6 +125,7 @@ IN_PLACE_MAX = 100
 A directory is normally renamed before it is emptied. This limit applies when a full disk prevents the rename.
 """
 NOT_TRASHED = "the trash had no room"
+NO_ROOM_FOR_UNDO = "the trash has no room for the file; free some space on its disk, or under its quota"
 REPLACED = "the target was replaced while it was being removed"
 _TARGET_SPECIFIC_ERRNOS = frozenset(
     {
@@ -181,6 +186,10 @@ def is_target_specific(error: OSError, place: Place) -> bool:
     return os.access(place.root.real, os.W_OK | os.X_OK)
 
 
+class _NoUndoError(Exception):
+    """Raised before any change if a deletion that needs an undo would have none. The message has the remedy."""
+
+
 class Removal:
     """One attempt at removing one file or directory.
 
@@ -212,7 +221,8 @@ class Removal:
         self._own_changes = own_changes or OwnChanges()
         self._purger = purger
         self._owner = purger.owner
-        self._trash_ms = 0 if call.erase or call.is_final else purger.period_ms
+        self._needs_undo = isinstance(call, PlaceCall) and call.needs_undo and not call.is_final
+        self._trash_ms = 0 if call.is_final or (call.erase and not self._needs_undo) else purger.period_ms
         self._until_ms = 0
         """When the target will be purged from the trash, or 0 if it is not in the trash."""
         self._deleted_bytes = 0
@@ -266,6 +276,8 @@ class Removal:
             self._run_time_slice(hop)
         except AttemptError as error:
             return self._add_removed_bytes_to_result(error.result(untouched=self._untouched))
+        except _NoUndoError as error:
+            return CleanupResult.accepted(str(error), put_off=True, untouched=self._untouched)
         except StoppedError:
             return self.build_interrupted_result(STOPPED)
         except ForbiddenError as error:
@@ -508,15 +520,12 @@ class Removal:
         The target is either moved to the trash, or renamed to a reserved name (its tombstone), checked again and
         deleted. Returns the inode of a directory that has to be emptied first, and otherwise None.
         """
-        call = self.call
         name = self.place.name
-        check_removable(status, parent, name, self._device, directories=self._directories)
-        if identity(status) != self._identity and not self._own_changes.are_only_changes_since(call.identity, status):
-            raise build_identity_changed_error(call.identity, identity(status))
-        _reject_file_with_newer_token(descriptor, call.fencing_token)
-        if not call.may_proceed():
-            raise StoppedError
+        self._require_claimed_target(parent, descriptor, status)
         self._is_file = not stat.S_ISDIR(status.st_mode)
+        if self._needs_undo:
+            self._move_to_trash_or_wait(hop, parent, status, table)
+            return None
         is_partial = not self._is_file and noted in (
             self._build_partial_deletion_mark(),
             self._build_partial_deletion_mark(status),
@@ -553,6 +562,15 @@ class Removal:
             # open, and that file would stay forever if this machine crashed.
             hop.close_last_deferred_descriptor()
         return self._delete_renamed_target(parent, moved)
+
+    def _require_claimed_target(self, parent: int, descriptor: int, status: os.stat_result) -> None:
+        call = self.call
+        check_removable(status, parent, self.place.name, self._device, directories=self._directories)
+        if identity(status) != self._identity and not self._own_changes.are_only_changes_since(call.identity, status):
+            raise build_identity_changed_error(call.identity, identity(status))
+        _reject_file_with_newer_token(descriptor, call.fencing_token)
+        if not call.may_proceed():
+            raise StoppedError
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
         """Remove the target without renaming it first, because the disk has no room for the rename.
@@ -617,6 +635,8 @@ class Removal:
         If the renamed file is not the recorded target, it is renamed back instead. Returns the inode of a directory
         that has to be emptied first, and otherwise None.
         """
+        if self._needs_undo and not stat.S_ISDIR(left.st_mode):
+            self._undo_rename(parent, "an interrupted attempt had begun to delete the file without the trash")
         if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._build_partial_deletion_mark(left)):
             if stat.S_ISDIR(left.st_mode) and lstat_at(parent, self.place.name) is None:
                 # This directory may be a copy of the partly deleted target, so record it as partly deleted.
@@ -666,11 +686,17 @@ class Removal:
 
     # -- the trash --------------------------------------------------------------------------------------------
 
+    def _move_to_trash_or_wait(self, hop: HopState, parent: int, status: os.stat_result, table: FenceTable) -> None:
+        if problem := find_undo_problem(self.place.root.real, parent, Retention(self._trash_ms, self._purger.floor)):
+            raise _NoUndoError(problem)
+        table.flush()
+        if not self._move_to_trash(hop, parent, status):
+            raise _NoUndoError(NO_ROOM_FOR_UNDO)
+
     def _move_to_trash(self, hop: HopState, parent: int, status: os.stat_result) -> bool:
         """Move the target to the trash, verify that the right file was moved, and return True.
 
-        If the trash has no room and a minimum free space is configured, return False. The caller then deletes the
-        target instead.
+        If the trash has no room, return False if a minimum free space is configured, or if the target needs an undo.
 
         A move that fails for lack of room is taken as proof that the disk is below that minimum. The disk's statistics
         cannot overrule the failure, because they ignore quotas and may have changed since.
@@ -700,7 +726,7 @@ class Removal:
                 raise FenceBusyError("an empty folder of the trash has just been removed") from error
             if error.errno not in NO_ROOM:
                 raise OSError(error.errno, f"the target cannot be moved to the trash: {error.strerror}") from error
-            if self._purger.floor is None:
+            if self._purger.floor is None and not self._needs_undo:
                 raise AttemptError(
                     f"the target cannot be moved to the trash: {error.strerror}; {self._format_full_trash_advice()}"
                 ) from error
@@ -744,6 +770,7 @@ class Removal:
             due_ms=running_ms + self._trash_ms,
             fingerprint=fingerprint(status),
             parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
+            is_undo=self._needs_undo,
         )
 
     def _is_in_trash(self, hop: HopState, parent: int | None, table: FenceTable) -> bool:
@@ -776,7 +803,7 @@ class Removal:
                     self._undo_move_to_trash(
                         shard, note, parent, "an interrupted attempt had moved something other than the target"
                     )
-                if self.call.erase:
+                if self.call.erase and not (note.is_undo or self._needs_undo):
                     self._to_erase = trash_entry_name(key, note)
                 else:
                     self._record_trashed(note, found)

@@ -25,7 +25,7 @@ class Survey:
     oldest_max: int
     entries: int = 0
     size: Size = field(default_factory=Size)
-    """The total size measured so far, including one inode for each trash entry's metadata."""
+    """What an early purge could free of the entries measured so far, including one inode for each note."""
     file_bytes: int = 0
     """The total length of the trashed files, for reports. Unlike `size`, it includes files with other hard links."""
     folders: dict[str, Size] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Survey:
     oldest: list[Entry] = field(default_factory=list)
     """The oldest trash entries found so far. The list is sorted, oldest first, once the whole trash has been listed.
 
-    Entries whose metadata is lost are excluded, because only an operator may purge those.
+    Entries whose metadata is lost are excluded, because only an operator may purge those. So are those of places.
     """
     listing_s: float = 0.0
     _unmeasured: list[tuple[str, Iterator[Size]]] = field(default_factory=list)
@@ -71,6 +71,9 @@ class Survey:
     def _list_shard(self, shard: Shard) -> None:
         for entry in read_shard_entries(shard):
             self.entries += 1
+            if entry.is_undo:
+                self.file_bytes += entry.size or 0
+                continue
             if entry.note is not None:
                 self.oldest.append(entry)
             self._add_to_totals(entry.gain.plus(Size(inodes=1)), entry.size or 0)

@@ -83,7 +83,7 @@ class UntrustedTrashError(OSError):
     """Raised when the trash is a symbolic link, a file, a mount point or another user's folder."""
 
 
-class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The metadata of a trashed file or folder. It is stored as JSON, so fields may only be added, with defaults."""
 
     path: str
@@ -99,6 +99,8 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     fingerprint: bytes
     parents: tuple[tuple[int, int, int], ...]
     """The mode, owner and group of each original parent folder below the root, outermost first."""
+    is_undo: bool = False
+    """True if a place relies on this entry (I19). Only an erasure or `trash purge` then removes it early."""
 
 
 def has_note(root: int, key: str, owner: int | None) -> bool:
