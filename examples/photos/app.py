@@ -17,12 +17,12 @@ DRAFT_TIME = os.environ.get("DRAFT_TIME", "1d")
 
 s3 = boto3.client("s3")
 queue = Queue(connection=Redis.from_url(os.environ["REDIS_URL"]))
-truck = garbagetruck.connect_sync()
 
 
 def upload(picture: bytes) -> UUID:
     photo = uuid4()
-    lease = truck.acquire(f"drafts/{photo}", ttl=DRAFT_TIME, cleanup=f"app:id={photo}")
+    with garbagetruck.connect_sync() as truck:
+        lease = truck.acquire(f"drafts/{photo}", ttl=DRAFT_TIME, cleanup=f"app:id={photo}")
     key = store(picture)
     sql("INSERT INTO photos VALUES (%s, %s, 'pending', %s)", photo, key, lease.fencing_token)
     queue.enqueue(edit, photo, key, retry=Retry(3))
@@ -37,6 +37,7 @@ def save(photo: UUID) -> None:
 def edit(photo: UUID, key: str) -> None:
     """The worker's job. It is safe to repeat, because only the first run finds a row with the original's key."""
     with (
+        garbagetruck.connect_sync() as truck,
         truck.session(ttl="10s") as session,
         session.lease(f"drafts/{photo}", cleanup=f"app:id={photo}", grace=DRAFT_TIME),
     ):

@@ -14,6 +14,7 @@ import psycopg
 from rq import Worker
 from rq.command import send_kill_horse_command
 
+import garbagetruck
 from examples.photos import app
 from examples.photos.harness.servers import stop
 from examples.upload_workflow.harness.customers import paint
@@ -122,7 +123,8 @@ def read(key: str) -> bytes:
 
 
 def has_drafts() -> bool:
-    return any(each.name.startswith("drafts/") for each in app.truck.resources.list())
+    with garbagetruck.connect_sync() as truck:
+        return any(each.name.startswith("drafts/") for each in truck.resources.list())
 
 
 def wait_until(expected: str, is_true: Callable[[], bool]) -> None:
