@@ -32,6 +32,10 @@ class References(Protocol):
         """Return a place that is `target`, or lies within it."""
         ...
 
+    def is_excepted(self, target: str) -> bool:
+        """Return True if the option `except` covers the target. In a place that cannot be surveyed, that is unknown."""
+        ...
+
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:
         """Return what the last survey has found for each of the targets that are in a place. Raises `RowsUnavailable`.
 
@@ -60,6 +64,10 @@ class NoReferences:
     def find_place_within(self, target: str) -> PlaceFacts | None:
         del target
         return None
+
+    def is_excepted(self, target: str) -> bool:
+        del target
+        return False
 
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:
         del targets

@@ -1,21 +1,23 @@
-"""`CleanupService.AcceptStores`: records the stores that the voters see now, and ends removed places (I16, I19).
+"""`CleanupService.AcceptStores`: records the stores that the voters see now, and settles their places (I16, I19).
 
 Invariants:
-- A place is ended or renamed only if the request names it, so a caller that has not shown it to its user ends none.
-- Nothing here vouches for a place's tables. If they differ from the noted ones, the leader waits as after a rebuild.
+- A declaration is ended only if the request names its place, so a caller that has not shown it to its user ends none.
+- A place is taken over only if the request names it and its rival, and accepts nothing else. So nobody on a staging
+  cluster takes production's place while accepting another change.
 - Every step can be repeated, and a call that stops between two steps leaves cleanups waiting.
 """
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
-from garbagetruck.cluster.api.place_report import PlaceReport, Removal
+from garbagetruck.cluster.api.references.report import PlaceReport
 from garbagetruck.cluster.api.stores import StoreReport, build_disagreement_error, is_declaration
 from garbagetruck.cluster.machine.records import HandlerStores
-from garbagetruck.cluster.machine.records.operations import EndPlace, RecordStores, RenamePlace
+from garbagetruck.cluster.machine.records.operations import EndPlace, OverruleRival, RecordStores
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, PlaceEnded, Reason, Refused
 from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.store_comparison import Records
@@ -28,7 +30,7 @@ class Acceptance:
 
     row: HandlerStores
     answer: cleanup_pb2.AcceptedStores
-    removals: list[Removal]
+    removals: list[PlaceFacts]
 
 
 async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
@@ -46,10 +48,13 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
             raise errors.unknown_handler(name[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
     plans = [_plan(each, records, stores, places) for each in dict.fromkeys(request.handlers)]
     _require_consent([removal for each in plans for removal in each.removals], request.end_places)
+    is_alone = not any(each.answer.changed or each.removals for each in plans)
     if rows := tuple(each.row for each in plans if each.answer.changed):
         await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
     for each in plans:
-        await _change_places(call, each)
+        await _end_declarations(call, each)
+        if is_alone:
+            await _take_over(call, places.list_recorded(each.answer.name), request.take_over, each.answer)
     return cleanup_pb2.AcceptStoresResponse(handlers=[each.answer for each in plans])
 
 
@@ -62,7 +67,7 @@ def _plan(handler: str, records: Records, stores: StoreReport, places: PlaceRepo
     if disagreement := places.describe_disagreement(handler):
         raise build_disagreement_error(f"{disagreement}; see `status`")
     before = records.get(handler, HandlerStores(handler))
-    removals = places.list_removals(handler)
+    removals = [replace(each, location=places.locate(each)) for each in places.list_removals(handler)]
     if stores.lacks_handler(handler):
         remaining = tuple(each for each in before.stores if not is_declaration(each))
         answer = cleanup_pb2.AcceptedStores(name=handler, changed=remaining != before.stores)
@@ -71,27 +76,34 @@ def _plan(handler: str, records: Records, stores: StoreReport, places: PlaceRepo
     return Acceptance(row, answer, removals)
 
 
-def _require_consent(removals: list[Removal], allowed: Collection[str]) -> None:
+def _require_consent(removals: list[PlaceFacts], allowed: Collection[str]) -> None:
     for each in removals:
-        if each.place.target not in allowed:
+        if each.target not in allowed:
             message = (
-                f"this would {'rename' if each.renamed else 'end'} the place {each.location}, which the handler"
-                f" {each.place.handler!r} no longer declares as it was recorded, but the request does not name it; run"
-                " `handler accept` again, which shows the place first"
+                f"this would end references.{each.name} for {each.location}, which the handler {each.handler!r} no"
+                " longer declares as it was recorded, but the request does not name it; run `handler accept` again,"
+                " which shows the place first"
             )
             raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "end_places"))
 
 
-async def _change_places(call: Call, plan: Acceptance) -> None:
-    """End or rename the handler's removed places, and add the results to its answer."""
-    actor = call.resolve_actor_name()
+async def _end_declarations(call: Call, plan: Acceptance) -> None:
     for each in plan.removals:
-        place = each.place
-        if each.renamed:
-            renaming = RenamePlace(call.entered_ms, "", actor, place.target, each.renamed.handler, each.renamed.name)
-            await call.submit(renaming, Acknowledged)
-            plan.answer.renamed.append(place.name)
-        else:
-            ended = await call.submit(EndPlace(call.entered_ms, "", actor, place.target), PlaceEnded)
-            plan.answer.ended.add(name=place.name, location=each.location, kept=ended.kept)
+        ending = EndPlace(call.entered_ms, "", call.resolve_actor_name(), each.target, each.handler, each.name)
+        ended = await call.submit(ending, PlaceEnded)
+        plan.answer.ended.add(name=each.name, location=each.location, kept=ended.kept)
         plan.answer.changed = True
+
+
+async def _take_over(
+    call: Call, places: list[PlaceFacts], shown: Mapping[str, str], answer: cleanup_pb2.AcceptedStores
+) -> None:
+    """Overrule the rivals of those places that `shown` names, and add them to the answer."""
+    for each in {each.target: each for each in places if each.rival and shown.get(each.target)}.values():
+        if shown[each.target] != each.rival:
+            message = f"{each.rival} has marked {each.location}, not the cluster that was shown; check `status` again"
+            raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "take_over"))
+        overruling = OverruleRival(call.entered_ms, "", call.resolve_actor_name(), each.target, each.rival)
+        await call.submit(overruling, Acknowledged)
+        answer.taken_over.append(each.location)
+        answer.changed = True

@@ -15,7 +15,7 @@ import msgspec
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.feed import EventFeed
-from garbagetruck.cluster.api.reader_limits import ReaderLimits
+from garbagetruck.cluster.api.references.reader_limits import ReaderLimits
 from garbagetruck.cluster.api.rights import UNCHECKED
 from garbagetruck.cluster.api.signs_of_life import SignsOfLife
 from garbagetruck.cluster.api.stream_closes import StreamCloses
@@ -201,6 +201,11 @@ class Call:
     @property
     def has_deadline(self) -> bool:
         return self._remaining_s() is not None
+
+    @property
+    def patience_s(self) -> float:
+        """How long the caller still waits. Unlike `timeout_s`, the node's longest timeout does not limit this."""
+        return self._remaining_s() or self.timeout_s
 
     @property
     def timeout_s(self) -> float:

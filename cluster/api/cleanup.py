@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors, owners, pages, place_preview, translate
+from garbagetruck.cluster.api import errors, owners, pages, translate
+from garbagetruck.cluster.api.references.preview import preview_places
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
@@ -331,7 +332,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         cleanups=cleanups, next_page_token=pages.next_page_token(request, after), with_timers=request.with_timers
     )
     if request.with_timers and not (request.page_token or request.labels):
-        response.places.extend(await place_preview.preview_places(call, request.within_ms))
+        response.places.extend(preview_places(call, request.within_ms))
     return response
 
 

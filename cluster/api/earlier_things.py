@@ -12,7 +12,9 @@ Invariants (I21):
 
 import asyncio
 
-from garbagetruck.cluster.api import errors, rows
+from garbagetruck.base.references import Standing
+from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.gateway import StoreUnavailable, TargetUnobservable
@@ -71,14 +73,14 @@ def _is_untracked(call: Call, cleanup: CleanupSpec) -> bool:
 
 
 async def _needs_keep(call: Call, resource: str, cleanup: CleanupSpec) -> bool:
-    """Return True if the target exists, and no row holds it."""
+    """Return True if the target exists, and no row is known to name it."""
     try:
         async with asyncio.timeout(call.timeout_s * ASK_SHARE):
-            return await _exists(call, resource, cleanup) and not await _is_held_by_rows(call, cleanup)
+            return await _exists(call, resource, cleanup) and not await _is_named_by_rows(call, cleanup)
     except TargetUnobservable as error:
         problem = f"{_describe_question(cleanup)}, and the handler {cleanup.handler!r} cannot tell: {error}"
         raise errors.invalid("cleanup", f"{problem}; {ONLY_IF_NEW}") from None
-    except (StoreUnavailable, RowsUnavailable, TimeoutError) as error:
+    except (StoreUnavailable, TimeoutError) as error:
         raise _no_answer_error(cleanup, str(error) or "it did not answer in time") from None
 
 
@@ -103,11 +105,14 @@ def _read_worker_answer(answer: worker_pb2.TaskAnswer) -> bool:
     raise StoreUnavailable(answer.reason)
 
 
-async def _is_held_by_rows(call: Call, cleanup: CleanupSpec) -> bool:
-    """Return True if rows hold the file. They then protect it from the job's cleanup, and it must go with them."""
+async def _is_named_by_rows(call: Call, cleanup: CleanupSpec) -> bool:
+    """Return True if the last survey saw a row name the file. That row then protects it, and it must go with the row."""
     if call.node.references.find_place_of(cleanup.target) is None:
         return False
-    return (await rows.look_up(call, [cleanup.target]))[cleanup.target].is_held
+    try:
+        return (await rows.look_up(call, [cleanup.target]))[cleanup.target].standing is Standing.NAMED
+    except RowsUnavailable:
+        return False  # Keeping it is safe, and is what the job does anyway if it succeeds.
 
 
 def _describe_question(cleanup: CleanupSpec) -> str:

@@ -17,24 +17,12 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import (
-    access,
-    earlier_things,
-    errors,
-    leased_files,
-    marked_things,
-    pages,
-    place_acquires,
-    place_entry,
-    places,
-    silent_sessions,
-    tickets,
-    translate,
-)
+from garbagetruck.cluster.api import access, earlier_things, errors, leased_files, marked_things, pages, places, silent_sessions, tickets, translate
+from garbagetruck.cluster.api.references import acquires, entry
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
-from garbagetruck.cluster.api.place_acquires import AnyAcquireRequest
+from garbagetruck.cluster.api.references.acquires import AnyAcquireRequest
 from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.reads import LeaseFilter
@@ -107,7 +95,7 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
         await earlier_things.keep(call, operation)
     outcome: Outcome | CallError
     if call.node.references.list_places():
-        (outcome,) = await place_acquires.commit(call, (request,), (operation,))
+        (outcome,) = await acquires.commit(call, (request,), (operation,))
     else:
         (outcome,) = await call.commit((operation,))
     return lease_pb2.AcquireResponse(lease=_acquired_lease_message(call, request, operation, outcome))
@@ -168,7 +156,7 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
     operations = [operation for _, operation, _ in sent]
     outcomes: Sequence[Outcome | CallError]
     if call.node.references.list_places():
-        outcomes = await place_acquires.commit(call, [item for _, _, item in sent], operations)
+        outcomes = await acquires.commit(call, [item for _, _, item in sent], operations)
     else:
         outcomes = await call.commit_items(operations)
     for position, (result, operation, item) in enumerate(sent):
@@ -212,7 +200,7 @@ async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) ->
             except CallError as error:
                 problems[position] = error
     positions = list(valid)
-    for index, refusal in (await place_entry.find_refusals(call, list(valid.values()))).items():
+    for index, refusal in (await entry.find_refusals(call, list(valid.values()))).items():
         problems[positions[index]] = errors.from_refusal(refusal)
     response = lease_pb2.CheckAcquiresResponse()
     for position in sorted(problems):
@@ -583,7 +571,7 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
     rights = call.rights
     generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
-        generation = place_acquires.generation_allowed_by_ticket(call, request)
+        generation = acquires.generation_allowed_by_ticket(call, request)
     elif rights.checked:
         rights.require_access(LEASE, call.namespace, request.resource)
     if rights.checked or is_reserved_holder_name(request.holder):

@@ -7,7 +7,7 @@ prediction.
 
 from typing import NamedTuple
 
-from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
+from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.gateway import CleanupResolver
 from garbagetruck.cluster.machine.records import Resource, Tombstone
 from garbagetruck.cluster.references import References

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.base.waits import ERASING
 from garbagetruck.cluster.access.grants import OPERATE, READ
-from garbagetruck.cluster.api import errors, owners, pages, place_holds, rows, translate
+from garbagetruck.cluster.api import errors, owners, pages, translate
+from garbagetruck.cluster.api.references import holds, rows
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
@@ -104,7 +105,7 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
     if not call.rights.effective_grant.can(OPERATE):
         # A resource can have only so many holds. Recording the caller stops one caller from using all of them.
         operation = replace(operation, caller=Caller(call.resolve_actor_name()))
-    outcome = await place_holds.place_hold(call, operation)
+    outcome = await holds.place_hold(call, operation)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
 
@@ -117,7 +118,7 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
         request.resource,
         request.hold_id,
     )
-    operation = await place_holds.address_removal(call, operation)
+    operation = await holds.address_removal(call, operation)
     if not call.rights.grant.can(OPERATE):
         known = (await call.read()).machine.resource(call.namespace, operation.resource)
         holds = known.holds if isinstance(known, Resource) else ()
@@ -177,7 +178,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         if found is not None and is_location(name):
             _add_meaning_as_path(response, call, name, found)
     if subjects:
-        _add_rows(response, await rows.explain_subjects(call, view, subjects))
+        _add_rows(response, [await rows.explain_subject(call, each) for each in subjects])
     return response
 
 
@@ -209,7 +210,7 @@ def _describe_unseen_tracking(subject: rows.Subject) -> str:
 
 
 def _add_rows(response: resource_pb2.ExplainResponse, found: Sequence[resource_pb2.FileRows]) -> None:
-    """Add what the database has said, also to the summary."""
+    """Add what the last survey has found, also to the summary."""
     response.rows.extend(found)
     response.summary = response.summary.removesuffix(translate.NOBODY_CLEANS)
     is_one_of_several = len(found) > 1 or bool(response.resource.steps)

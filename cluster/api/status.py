@@ -13,7 +13,7 @@ from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
-from garbagetruck.cluster.api.place_report import PlaceReport
+from garbagetruck.cluster.api.references.report import PlaceReport
 from garbagetruck.cluster.api.restarts import restart_warnings
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
@@ -54,7 +54,8 @@ def cluster_status(
     report = StoreReport(members, statuses, header.leader_id)
     disabled = dict(report.warnings(view.machine.stores()))
     warnings.extend(disabled)
-    of_places = PlaceReport(view.machine, members, statuses, header.leader_id).list_problems()
+    places = PlaceReport(view.machine, members, statuses, header.leader_id)
+    of_places = places.list_problems()
     warnings.extend(each.to_warning() for each in of_places if each.is_fault)
     warnings.extend(access_warnings(statuses.values()))
     if not (reason_not_serving := call.node.reason_not_serving()):
@@ -75,6 +76,7 @@ def cluster_status(
         nodes=_build_node_messages(call, members, statuses),
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
+        places=places.build_place_messages(),
         feature_level=view.machine.feature_level,
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
@@ -151,6 +153,12 @@ def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None
     for names in cleanup.braked, cleanup.paused_namespaces:
         names[:] = list(filter(grant.covers_namespace, names))
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
+    own_places = [each for each in status.places if each.namespace and grant.covers(each.namespace)]
+    for place in own_places:
+        place.blocked_because = place.blocked_because and f'nothing is deleted in {place.location}; only a grant on "*" can see why'
+        place.ClearField("rival")
+    del status.places[:]
+    status.places.extend(own_places)
     for node in status.nodes:
         del node.spaces[:]
         if node.HasField("access"):

@@ -4,21 +4,22 @@ Invariants:
 - An item is reported as `INVALID` only if its cleanup's parameters are rejected, or name a folder that no cleanup
   deletes. Denied access, or an unknown or disabled handler, fails the whole call, so that a caller cannot mistake it
   for `UNTRACKED`.
-- A target that rows hold is never `UNTRACKED`. It is `KEPT`, which clients take as not to be deleted.
-  If the database cannot be asked, the whole call fails.
-- The database is asked after the state was read. A resource is forgotten only after its row is committed, so a file
-  that passes from its lease to its row is seen in one of them.
+- A file in a place is `UNTRACKED` only if the last survey has seen it, and has found that no row holds it or has held it.
+  Any other is `KEPT`, which clients take as not to be deleted. If no survey can be read, the whole call fails.
 - A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster.
 """
 
 from collections.abc import Mapping, Sequence
 from itertools import batched
 
-from garbagetruck.cluster.api import access, errors, pages, rows
+from garbagetruck.base.references import GROUPS
+from garbagetruck.base.references import Standing as Surveyed
+from garbagetruck.cluster.api import access, errors, pages
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_text
-from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
+from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.api.rights import Rights
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX
@@ -27,6 +28,8 @@ from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_spec_pb2, resource_pb2
 
 STANDINGS = {each: resource_pb2.Standing.Value(f"STANDING_{each.name}") for each in Standing}
+WITHOUT_ROWS = (*GROUPS["never_named"], Surveyed.LEASED, Surveyed.KEPT, Surveyed.GONE)
+"""What a survey finds for a file that no row holds, and that has no undo window."""
 
 
 async def inspect_targets(
@@ -98,11 +101,11 @@ def _refuse_folders_of_places(
 async def _add_what_rows_hold(
     call: Call, files: Mapping[int, str], response: resource_pb2.InspectTargetsResponse
 ) -> None:
-    """Ask the database about all of a request's files in places at once. `files` has their targets by position."""
+    """Look up all of a request's files in places at once. `files` has their targets by position."""
     try:
         holdings = await rows.look_up(call, list(files.values()))
     except RowsUnavailable as error:
-        message = f"rows hold the files of a place, but the database cannot say which: {error}"
+        message = f"rows hold the files of a place, but it is not known which: {error}"
         place = call.node.references.find_place_of(next(iter(files.values())))
         raise errors.from_reason(
             "HANDLER_DISABLED",
@@ -112,7 +115,7 @@ async def _add_what_rows_hold(
             place=place.location if place else "",
         ) from error
     response.in_places.extend(files)
-    response.held_by_rows.extend(position for position, target in files.items() if holdings[target].is_held)
+    response.held_by_rows.extend(position for position, target in files.items() if holdings[target].standing not in WITHOUT_ROWS)
     for position in response.held_by_rows:
         if response.standings[position] == resource_pb2.STANDING_UNTRACKED:
             response.standings[position] = resource_pb2.STANDING_KEPT

@@ -25,23 +25,14 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import (
-    errors,
-    marked_things,
-    place_entry,
-    places,
-    readers,
-    row_files,
-    rows,
-    tickets,
-    translate,
-)
+from garbagetruck.cluster.api import errors, marked_things, places, tickets, translate
+from garbagetruck.cluster.api.references import entry, readers, row_files, rows
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
-from garbagetruck.cluster.api.place_folders import describe_folder
+from garbagetruck.cluster.api.references.folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
-from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence, StoreUnavailable
 from garbagetruck.cluster.machine.records import (
     TICKET_HOLDER,
@@ -109,7 +100,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         if for_folders:
             raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
         # The acquire would be refused, too. But the client may send that to a leader that knows no places.
-        await place_entry.require_admission(call, new_cleanup)
+        await entry.require_admission(call, new_cleanup)
     found = machine.find_ownership(new_cleanup.target)
     marked_things.refuse_if_marked(folder.to_place(), found)
     if found.is_part:
@@ -258,7 +249,7 @@ async def _respond_to_reader(
 ) -> temporary_pb2.FindOwnerResponse:
     """Name the resource that will protect a file which is left to its rows, or else say why nothing protects it.
 
-    The response has no generation, because any resource of that name will do: see `place_acquires`. A client looks for
+    The response has no generation, because any resource of that name will do: see `references/acquires`. A client looks for
     a local file only if it gets no resource, so the node looks first.
     """
     was_going = call.node.machine.find_ownership(file.cleanup.target).is_going
@@ -416,9 +407,11 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
         raise await _unknown_ticket_error(call, place)
     if lease.end_reason == EndReason.ERASED.value:
         raise _gone_error(place, "was erased")
+    has_come_back = await readers.has_come_back(call, places.full_path_or_url(place), lease)
     thing = await _look_up_file_for_caller(call, place, request.ticket)
     marked_things.refuse_if_marked(thing.place, thing.ownership)
-    return _require_file_of_ticket(call, place, lease, _require_file_usable(call, place, thing))
+    thing = _require_file_usable(call, place, thing)
+    return thing if has_come_back and thing.is_left_to_rows else _require_file_of_ticket(call, place, lease, thing)
 
 
 def _look_up_file_of_guest(call: Call, request: temporary_pb2.HandOverRequest) -> _Thing | None:
@@ -460,7 +453,8 @@ def _require_file_of_ticket(call: Call, place: temporary_pb2.Place, lease: Lease
     if lease.state is LeaseState.ACTIVE:
         raise _gone_error(thing.place, "is no longer tracked")
     ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
-    if isinstance(record, Tombstone):
+    may_be_back = thing.row_file is not None and not DRAWN_NAME.search(place.path)
+    if isinstance(record, Tombstone) and (record.erasure_id or not may_be_back):
         raise _gone_error(thing.place, f"is gone: its ticket {ended}")
     raise _gone_error(thing.place, f"may still exist, but no longer belongs to its ticket, which {ended}")
 
@@ -834,7 +828,7 @@ def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest
             call, f"{location} lies in no root, so it needs no ticket; pass on its path or URL instead"
         )
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
-    # A holder that came back for a forgotten resource still names the generation of that one: see `place_acquires`.
+    # A holder that came back for a forgotten resource still names the generation of that one: see `references/acquires`.
     is_same = is_same or (_is_in_row_place(call, thing) and _is_leased_by_caller(call, thing))
     if request.generation and not is_same:
         raise _gone_error(thing.place, "is gone")

@@ -745,7 +745,7 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
     if resource.only_protects:
         return f"{'held' if resource.holds else 'no longer in use'}; {ONLY_PROTECTS}"
     if resource.why is not None and resource.why.cause is Cause.DROPPED and not story.ended_leases:
-        since += ", because its row was deleted or changed, and the undo window is over"
+        since += ", because no row needs it, and the undo window is over"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
     return _add_state_of_cleanup(since, resource, story, view)

@@ -15,7 +15,7 @@ from garbagetruck.cluster.access.grants import READ
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
-from garbagetruck.cluster.api.place_report import PlaceReport
+from garbagetruck.cluster.api.references.report import PlaceReport
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.machine.records import worker_prefix
 from garbagetruck.cluster.machine.records.outcomes import NO_RETRY
@@ -97,8 +97,8 @@ async def _add_places(call: Call, handlers: Iterable[cleanup_pb2.Handler]) -> It
     machine = (await call.read()).machine
     report = PlaceReport(machine, members, statuses, call.node.gateway.header().leader_id)
     by_name = {each.name: each for each in handlers}
-    for name, place in report.build_place_messages():
-        by_name.setdefault(name, cleanup_pb2.Handler(name=name)).places.append(place)
+    for place in report.build_place_messages():
+        by_name.setdefault(place.handler, cleanup_pb2.Handler(name=place.handler)).places.append(place)
     return [by_name[name] for name in sorted(by_name)]
 
 

@@ -1,5 +1,6 @@
 """Turns the judged files of a round into its report. This module is pure."""
 
+from bisect import insort
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import batched
@@ -42,7 +43,7 @@ class Findings:
         self._sizes: Counter[Standing] = Counter()
         self._going: Counter[int] = Counter()
         self._mentioning: Counter[str] = Counter()
-        self.examples: dict[Standing, list[str]] = defaultdict(list)
+        self._examples: dict[Standing, list[tuple[int, str]]] = defaultdict(list)
         self.verdicts: dict[str, Verdict] = {}
         self.due: list[str] = []
         self.has_more = False
@@ -72,6 +73,13 @@ class Findings:
         groups: Iterable[tuple[int, ...]] = batched(sorted(self._going), 1 + len(self._going) // TIMES_MAX)
         return [(each[0], sum(map(self._going.__getitem__, each))) for each in groups]
 
+    def list_examples(self) -> dict[Standing, list[str]]:
+        """The files that go first come first, so that a preview can show those of its period."""
+        return {
+            standing: [printable(path)[:EXAMPLE_CHARACTERS_MAX] for _, path in examples]
+            for standing, examples in self._examples.items()
+        }
+
     def list_mentioning(self) -> list[str]:
         return [label for label, _ in self._mentioning.most_common(MENTIONING_MAX)]
 
@@ -85,8 +93,9 @@ class Findings:
     def _count(self, standing: Standing, verdict: Verdict, path: str, size: int) -> None:
         self._files[standing] += 1
         self._sizes[standing] += size
-        if standing in _WITH_EXAMPLES and len(self.examples[standing]) < EXAMPLES_MAX:
-            self.examples[standing].append(printable(path)[:EXAMPLE_CHARACTERS_MAX])
+        if standing in _WITH_EXAMPLES:
+            insort(self._examples[standing], (verdict.goes_ms or 0, path))
+            del self._examples[standing][EXAMPLES_MAX:]
         if standing is Standing.MENTIONED and verdict.column:
             self._mentioning[verdict.column] += 1
         elif standing is not Standing.EXCESS and verdict.goes_ms is not None:

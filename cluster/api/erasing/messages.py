@@ -4,7 +4,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.api import rows, translate
+from garbagetruck.cluster.api import translate
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan
@@ -118,22 +119,9 @@ async def describe_plan(call: Call, plan: Plan, operation: EraseResource) -> era
             address = locations.find_address_of(call, cleanup)
             if address is not None and (failure := traces.foresee_failure(address, search)):
                 failures.append(failure)
-    if not any(each.kind == Wait.NOT_YET for each in message.obstacles):
-        message.obstacles.extend(await _foresee_rows(call, plan))
     for each in failures:
         message.obstacles.add(kind=Wait.DEAD_LETTER, description=f"it would fail, because {each}")
     return message
-
-
-async def _foresee_rows(call: Call, plan: Plan) -> list[resource_pb2.Obstacle]:
-    """Return an obstacle for each file that a row holds, or whose database cannot be asked."""
-    found = rows.find_subjects(call.node.references, call.node.machine, [each.target for each in plan.cleanups])
-    subjects = [replace(each, tracking=rows.Tracking.TO_BE_ERASED) for each in found]
-    if not subjects:
-        return []
-    answers = await rows.explain_subjects(call, await call.read(), subjects)
-    delaying = (each for each in answers if each.is_held or each.problem)
-    return [resource_pb2.Obstacle(kind=Wait.NOT_YET, description=each.description) for each in delaying]
 
 
 def _describe_target(call: Call, cleanup: CleanupSpec) -> erasure_pb2.ErasureTarget:

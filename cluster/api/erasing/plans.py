@@ -11,7 +11,7 @@ from garbagetruck.cluster.api.erasing import locations, traces
 from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
+from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX

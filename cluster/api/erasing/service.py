@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, expect_outcome, require
-from garbagetruck.cluster.api.erasing import messages, things
+from garbagetruck.cluster.api.erasing import locations, messages, plans, things
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
+from garbagetruck.cluster.api.references import erasures
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.machine.records import TOKEN_LIMIT, Tombstone
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
@@ -55,9 +56,12 @@ async def erase(call: Call, request: erasure_pb2.EraseRequest) -> erasure_pb2.Er
     )
     await _check_and_catch_up(call, asked)
     first = None if request.dry_run else call.node.machine.find_first_outcome(asked)
-    if first is not None:
-        return erasure_pb2.EraseResponse(erasure=_describe_outcome(call, first))
-    return erasure_pb2.EraseResponse(erasure=await _find_and_mark(call, thing, asked, is_dry_run=request.dry_run))
+    if first is None:
+        erasure = await _find_and_mark(call, thing, asked, is_dry_run=request.dry_run)
+    else:
+        erasure = _describe_outcome(call, first)
+    await erasures.add_mentions(call, erasure.targets)
+    return erasure_pb2.EraseResponse(erasure=erasure)
 
 
 async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_dry_run: bool) -> Erasure:
@@ -69,6 +73,7 @@ async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_d
         if found.awaits_rename and not is_dry_run:
             await _wait_for_rename(call, thing)
         else:
+            await _refuse_needed_files(call, found)
             operation = _build_operation(call, asked, found, thing)
             outcome = call.node.machine.check_erasure(operation) if is_dry_run else await _commit(call, operation)
             if outcome is None:
@@ -77,6 +82,14 @@ async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_d
             if looks == LOOKS_MAX or not (isinstance(outcome, Refused) and outcome.reason in STALE_REASONS):
                 return _describe_outcome(call, outcome)
         await call.read()
+
+
+async def _refuse_needed_files(call: Call, plan: Plan) -> None:
+    """A thing that is marked already is not refused. Its erasure says which row it waits for."""
+    resource = plans.find_tracked(call, plan.resource)
+    if resource is None or not resource.erasure_id:
+        files = {each.target: locations.describe_location(call, each) for each in plan.cleanups}
+        await erasures.refuse_needed_files(call, files)
 
 
 def _build_operation(call: Call, asked: EraseResource, plan: Plan, thing: Thing) -> EraseResource:

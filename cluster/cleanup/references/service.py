@@ -128,6 +128,11 @@ class NodeReferences(ApplyListener):
                 return self._describe(place)
         return None
 
+    def is_excepted(self, target: str) -> bool:
+        place = self._find_place_of(target)
+        plan = place and self.places.plans.get(place.target)
+        return plan is not None and plan.policy.is_excepted(naming.to_path(target, plan.target))
+
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:
         try:
             return await self._answer(targets, self._questions.recall)

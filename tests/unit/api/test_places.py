@@ -14,7 +14,7 @@ from garbagetruck.base.references import Holding, PlaceFacts
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
-from garbagetruck.cluster.api import reader_limits, readers, row_files
+from garbagetruck.cluster.api.references import reader_limits, readers, row_files
 from garbagetruck.cluster.errors import NoLeader, StorageLow
 from garbagetruck.cluster.gateway import StoreUnavailable
 from garbagetruck.cluster.machine.machine import Machine

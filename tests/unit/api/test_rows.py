@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.references import Holding, Outlook, PlaceFacts
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.api import rows
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup, KeepCleanup, RecordPlace, ReportCleanup

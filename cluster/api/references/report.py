@@ -1,10 +1,11 @@
-"""Compares the places that the nodes declare with those that the cluster has recorded (I19).
+"""Compares the declarations of places that the nodes have with those that the cluster has recorded (I19).
 
-`status` and `handler list` learn here why nothing is deleted in a place, and `handler accept` which places it ends.
+`status` and `handler list` learn here how each place stands, and `handler accept` which declarations it ends.
 
 Invariants:
-- A place counts as removed only if a majority of the voters has answered, and no node that answered may declare it.
-- A place is not removed before the one that replaces it is recorded, which then covers its files and has its wait.
+- A declaration counts as removed only if a majority of the voters has answered, and no node that answered may have it.
+- It is not removed before the one that replaces it is recorded, so its files are never without protection.
+- Surveys are read from the replicated state, because a node of the previous release reports none.
 - No text names a value of a row, because those are a tenant's file names.
 """
 
@@ -13,10 +14,12 @@ from dataclasses import dataclass
 
 from garbagetruck.base.commands import PROGRAM, argument_words, decode_words, encode_words, format_inline
 from garbagetruck.base.reasons import WarningDetail, WarningReason
-from garbagetruck.base.references import PlaceFacts, Standing
+from garbagetruck.base.references import GROUPS, PlaceFacts, Standing, read_summary
 from garbagetruck.base.waits import Wait
+from garbagetruck.base.plurals import counted
+from garbagetruck.cluster.api.references.surveys import build_survey_message
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, RecordedPlace
+from garbagetruck.cluster.machine.records import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
@@ -32,7 +35,7 @@ SAME_TABLES = "give every node the same [handlers] tables"
 class PlaceProblem:
     """One reason why files of a place are not deleted, or would not be under another leader."""
 
-    place: PlaceFacts | RecordedPlace
+    place: PlaceFacts
     reason: WarningReason
     text: str
     node_id: str = ""
@@ -49,7 +52,7 @@ class PlaceProblem:
 
     @property
     def blocks_place(self) -> bool:
-        """True if no cleanup in the place goes on. Values that await an approval hold back only their own files."""
+        """True if no cleanup in the place goes on. An approval has a kind of wait of its own."""
         return self.holds_back and self.reason is not WarningReason.APPROVAL_NEEDED
 
     def to_warning(self) -> WarningDetail:
@@ -61,17 +64,6 @@ class PlaceProblem:
         return Notice(kind, self.text, f"{PROGRAM} handler list", go_on, handler=self.place.handler)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Removal:
-    """A recorded place that no node declares any more, under its name and for its target."""
-
-    place: RecordedPlace
-    location: str
-    """The place's location, or its real one if another place is written alike."""
-    renamed: PlaceFacts | None
-    """The declaration that every node has for the same target. It takes the place over, so the place does not end."""
-
-
 class PlaceReport:
     """The places as the responding nodes have reported them. It is valid only until the machine changes."""
 
@@ -80,7 +72,7 @@ class PlaceReport:
     ) -> None:
         self._machine = machine
         self._leader_id = leader_id
-        self._recorded = {_identify(each): each for each in machine.recorded_places()}
+        self._recorded = {_identify(each): each for each in _list_recorded(machine)}
         self._declared = {
             node_id: [each for each in status.places if each.is_declared] for node_id, status in statuses.items()
         }
@@ -91,12 +83,15 @@ class PlaceReport:
 
     # -- For `handler accept` ---------------------------------------------------------------------------------------
 
-    def list_recorded(self, handler: str) -> list[RecordedPlace]:
+    def list_recorded(self, handler: str) -> list[PlaceFacts]:
         return [each for each in self._recorded.values() if each.handler == handler]
 
-    def list_removals(self, handler: str) -> list[Removal]:
-        """Return the handler's recorded places that no node declares any more."""
-        return [*filter(None, map(self._find_removal, self.list_recorded(handler)))]
+    def list_removals(self, handler: str) -> list[PlaceFacts]:
+        """Return the handler's recorded declarations that no node has any more."""
+        return [each for each in self.list_recorded(handler) if self._is_removed(each)]
+
+    def find_undo_window_ms(self, place: PlaceFacts) -> int:
+        return max((each.undo_window_ms for each in self._everywhere if each.target == place.target), default=0)
 
     def describe_disagreement(self, handler: str) -> str:
         """Say why the nodes' declarations for a handler cannot be accepted, or return "" if they can."""
@@ -114,72 +109,87 @@ class PlaceReport:
         """List the node's declarations of the handler, and those of other handlers for the handler's places."""
         targets = {each.target for each in self.list_recorded(handler)}
         found = (
-            f"{each.name if each.handler == handler else _label(each)} for {self._locate(each)}"
+            f"{each.name if each.handler == handler else _label(each)} for {self.locate(each)}"
             for each in self._declared[node_id]
             if each.handler == handler or each.target in targets
         )
         return ", ".join(sorted(found)) or "none"
 
-    def _find_removal(self, place: RecordedPlace) -> Removal | None:
-        if not self._is_abandoned(place) or self._awaits_successor(place):
-            return None
-        successors = [
-            next((each for each in declared if each.target == place.target), None)
-            for declared in self._declared.values()
-        ]
-        is_agreed = len({each and _identify(each) for each in successors}) == 1
-        return Removal(place=place, location=self._locate(place), renamed=successors[0] if is_agreed else None)
+    def _is_removed(self, place: PlaceFacts) -> bool:
+        return _identify(place) in self._recorded and self._is_abandoned(place) and not self._awaits_successor(place)
 
-    def _is_abandoned(self, place: RecordedPlace) -> bool:
+    def _is_abandoned(self, place: PlaceFacts) -> bool:
         return self._has_majority and not any(self._may_declare(node_id, place) for node_id in self._declared)
 
-    def _awaits_successor(self, place: RecordedPlace) -> bool:
-        """Return True if a node declares a place that may replace this one, and whose target is not recorded yet."""
-        targets = {each.target for each in self._recorded.values()}
-        return any(each.target and each.target not in targets and may_replace(each, place) for each in self._everywhere)
+    def _awaits_successor(self, place: PlaceFacts) -> bool:
+        """Return True if a node has a declaration that may replace this one, and that is not recorded yet."""
+        unrecorded = (each for each in self._everywhere if each.target and _identify(each) not in self._recorded)
+        return any(may_replace(each, place) for each in unrecorded)
 
-    def _locate(self, place: PlaceFacts | RecordedPlace) -> str:
+    def _list_sharing(self, place: PlaceFacts) -> list[str]:
+        """Return the labels of the place's other recorded declarations that are not removed."""
+        others = (each for each in self._recorded.values() if each.target == place.target)
+        return [_label(each) for each in others if _label(each) != _label(place) and not self._is_removed(each)]
+
+    def locate(self, place: PlaceFacts) -> str:
         """Return the place's location, or its real one if another is written alike, as after a changed link."""
-        known: tuple[PlaceFacts | RecordedPlace, ...] = (*self._recorded.values(), *self._everywhere)
+        known: tuple[PlaceFacts, ...] = (*self._recorded.values(), *self._everywhere)
         targets = {each.target for each in known if each.target and each.location == place.location}
         return to_real_location(place.target) if place.target and len(targets) > 1 else place.location
 
-    def _may_declare(self, node_id: str, place: RecordedPlace) -> bool:
+    def _may_declare(self, node_id: str, place: PlaceFacts) -> bool:
         """Return True if the node declares the place, or cannot tell the target of that declaration yet."""
         return any(
             (each.handler, each.name) == (place.handler, place.name) and each.target in (place.target, "")
             for each in self._declared[node_id]
         )
 
-    # -- For `handler list` -----------------------------------------------------------------------------------------
+    # -- For `handler list` and `status` ----------------------------------------------------------------------------
 
-    def build_place_messages(self) -> Iterator[tuple[str, cleanup_pb2.HandlerPlace]]:
-        """Yield (handler, place) for each place that is recorded or declared, ordered by name."""
-        places: dict[PlaceKey, PlaceFacts | RecordedPlace] = dict(self._recorded)
-        for declared in self._declared.values():
-            places |= {_identify(each): each for each in declared}
+    def build_place_messages(self) -> list[cleanup_pb2.HandlerPlace]:
+        """Return a message for each declaration that is recorded or that a node has, ordered by handler and name."""
+        places = {_identify(each): each for each in (*self._recorded.values(), *self._everywhere)}
+        places |= {_identify(each): each for each in self._declared.get(self._leader_id, ())}
         blocking = {_identify(each.place): each.text for each in reversed(self.list_problems()) if each.blocks_place}
-        on_leader = {_identify(each): each for each in self._declared.get(self._leader_id, ())}
-        for key, place in sorted(places.items()):
-            message = cleanup_pb2.HandlerPlace(
-                name=place.name, location=place.location, target=place.target, blocked_because=blocking.get(key, "")
-            )
-            if (facts := on_leader.get(key)) and facts.summary:
-                message.awaiting_approval = facts.summary.add_up(Standing.EXCESS).files
-            if isinstance(place, RecordedPlace) and (removal := self._find_removal(place)):
-                message.removed = True
-                message.location = removal.location
-                message.resources = 0 if removal.renamed else self._count_resources_to_keep(place)
-            yield place.handler, message
+        of_target = {target: text for (_, _, target), text in blocking.items() if target}
+        return [
+            self._build_place_message(places[key], blocking.get(key) or of_target.get(places[key].target, ""))
+            for key in sorted(places)
+        ]
 
-    def _count_resources_to_keep(self, place: RecordedPlace) -> int:
-        """Return how many resources of a removed place `handler accept` would keep. This scans all resources."""
-        ending = [each.place.target for each in self.list_removals(place.handler) if not each.renamed]
-        remaining = [each.target for each in self._recorded.values() if each.target not in ending]
+    def _build_place_message(self, place: PlaceFacts, blocked_because: str) -> cleanup_pb2.HandlerPlace:
+        message = cleanup_pb2.HandlerPlace(
+            handler=place.handler,
+            name=place.name,
+            location=place.location,
+            target=place.target,
+            namespace=place.namespace,
+            undo_window_ms=place.undo_window_ms,
+            blocked_because=blocked_because,
+            shared_with=self._list_sharing(place),
+        )
+        recorded = self._recorded.get(_identify(place))
+        if recorded is None:
+            return message
+        message.rival = recorded.rival
+        message.needs_approval = recorded.awaits_approval
+        if summary := recorded.summary:
+            message.survey.CopyFrom(build_survey_message(summary, self._machine))
+            message.entries = summary.add_up(*GROUPS["waiting"]).files
+        if summary and recorded.awaits_approval:
+            message.awaiting_approval = summary.add_up(Standing.EXCESS, Standing.WANTED_BACK).files
+        if self._is_removed(recorded):
+            message.removed = True
+            message.location = self.locate(recorded)
+            message.resources = self._count_resources_to_keep(recorded)
+        return message
+
+    def _count_resources_to_keep(self, place: PlaceFacts) -> int:
+        """Return how many resources `handler accept` would keep for a removed declaration. This scans all resources."""
+        ending = self.list_removals(place.handler)
+        remaining = [each.target for each in self._recorded.values() if each not in ending]
         found = filter(self._machine.will_be_cleaned, self._machine.overlapping_resources(place.target))
         return sum(loses_cover(each, place.target, remaining) for each in found)
-
-    # -- For `status` -----------------------------------------------------------------------------------------------
 
     def list_problems(self) -> list[PlaceProblem]:
         """Return the problems of all places. Of a place's problems, the one to mend first comes first."""
@@ -187,16 +197,19 @@ class PlaceReport:
         found.extend(self._find_unrecorded_places())
         for node_id, declared in self._declared.items():
             found.extend(self._build_blocked_problem(node_id, each) for each in declared if not each.target)
-        for facts in self._declared.get(self._leader_id, ()):
-            if _identify(facts) in self._recorded:
-                found.extend(self._find_problems_of_rows(facts))
+        on_leader = [each for each in self._declared.get(self._leader_id, ()) if _identify(each) in self._recorded]
+        explained = {each.place.target for each in found if each.holds_back}
+        for place in {each.target: each for each in reversed(on_leader)}.values():  # A shared place is told once.
+            if place.problem and place.target not in explained:
+                found.append(self._build_blocked_problem(self._leader_id, place))
+            found.extend(_find_surprises(self._recorded[_identify(place)]))
         return found
 
-    def _find_missing_declarations(self, place: RecordedPlace) -> Iterator[PlaceProblem]:
+    def _find_missing_declarations(self, place: PlaceFacts) -> Iterator[PlaceProblem]:
         reason = WarningReason.PLACE_NOT_DECLARED
-        if removal := self._find_removal(place):
+        if self._is_removed(place):
             advice = _advise("accept", place.handler)
-            text = f"nothing is deleted in {removal.location} ({_label(place)}), because {self._explain(removal)}"
+            text = f"nothing is deleted in {self.locate(place)} ({_label(place)}), because {self._explain(place)}"
             yield PlaceProblem(place=place, reason=reason, text=f"{text}, run {_quote(advice)}", advice=advice)
         if self._is_abandoned(place):
             return  # Without a removal, the problem is that the successor is not recorded.
@@ -211,44 +224,37 @@ class PlaceReport:
                 text += f", and meanwhile let another node run the cleanups, with {_quote(advice)}"
             yield PlaceProblem(place=place, reason=reason, text=text, node_id=node_id, advice=advice, holds_back=leads)
 
-    def _explain(self, removal: Removal) -> str:
-        """Say why a place counts as removed, and what `handler accept` would do. The command must follow."""
-        place = removal.place
-        if removal.renamed:
-            return (
-                f"the nodes declare it as {_label(removal.renamed)} now; if that was a mistake, put the name back; to"
-                " let the new name take the place over"
-            )
-        ending = f"to end {removal.location}, and keep the resources there that no other place covers"
+    def _explain(self, place: PlaceFacts) -> str:
+        """Say why a declaration counts as removed, and what `handler accept` would do. The command must follow."""
+        ending = f"to end {self.locate(place)}, and keep the resources there that no other place covers"
+        if sharing := self._list_sharing(place):
+            ending = f"to end it, so that only the rows of {' and '.join(sharing)} hold the files there"
         namesake = next((each for each in self._everywhere if _label(each) == _label(place)), None)
         if namesake is None:
             return f"no node has that declaration any more; if that was a mistake, put the declaration back; {ending}"
         if namesake.location == place.location:
-            return f"{place.location} now leads to {self._locate(namesake)}; {ending}"
+            return f"{place.location} now leads to {self.locate(namesake)}; {ending}"
         return f"the nodes have that declaration for {namesake.location}; if that is wrong, correct `place`; {ending}"
 
-    def _describe_effect(self, node_id: str, place: PlaceFacts | RecordedPlace) -> str:
+    def _describe_effect(self, node_id: str, place: PlaceFacts) -> str:
         if node_id == self._leader_id:
             return f"cleanups wait in {_name_place(place)}"
         return f"cleanups would wait in {_name_place(place)} if {node_id} became the leader"
 
-    def _describe_lack(self, node_id: str, place: RecordedPlace) -> str:
+    def _describe_lack(self, node_id: str, place: PlaceFacts) -> str:
         who = f"the leader, {node_id}," if node_id == self._leader_id else node_id
         for each in self._declared[node_id]:
             if (each.handler, each.name) == (place.handler, place.name):
-                return f"{who} has that declaration for {self._locate(each)}"
+                return f"{who} has that declaration for {self.locate(each)}"
         return f"{who} lacks that declaration"
 
     def _find_unrecorded_places(self) -> Iterator[PlaceProblem]:
         unrecorded = {_identify(each): each for each in self._everywhere if _identify(each) not in self._recorded}
         for place in (each for each in unrecorded.values() if each.target):
-            text = f"cleanups wait in {_name_place(place)}, because the cluster has not recorded it yet"
-            if other := next((each for each in self._recorded.values() if each.target == place.target), None):
-                if (removal := self._find_removal(other)) and removal.renamed:
-                    continue  # That place's own problem says the same, with the remedy.
-                text += f": it is still recorded for {_label(other)}; {SAME_TABLES}"
-            else:
-                text += "; a node records it by itself, once there is a leader and its store is known"
+            text = (
+                f"cleanups wait in {_name_place(place)}, because the cluster has not recorded it yet; a node records it"
+                " by itself, once there is a leader, its store is known, and all nodes are upgraded"
+            )
             yield PlaceProblem(place=place, reason=WarningReason.PLACE_NOT_RECORDED, text=text)
 
     def _build_blocked_problem(self, node_id: str, place: PlaceFacts) -> PlaceProblem:
@@ -260,25 +266,54 @@ class PlaceReport:
             holds_back=node_id == self._leader_id,
         )
 
-    def _find_problems_of_rows(self, place: PlaceFacts) -> Iterator[PlaceProblem]:
-        """Yield what the leader has learned from the database of a recorded place."""
-        advice = _advise("approve", place.handler)
-        if place.problem:
-            yield self._build_blocked_problem(self._leader_id, place)
-        if place.awaits_approval:
-            text = f"files wait for an approval in {_name_place(place)}; run {_quote(advice)}"
-            yield PlaceProblem(place=place, reason=WarningReason.APPROVAL_NEEDED, text=text, advice=advice)
+
+def _list_recorded(machine: Machine) -> Iterator[PlaceFacts]:
+    """Yield each recorded declaration, with what the replicated state has of its place."""
+    for place in machine.recorded_places():
+        known = machine.surveys_of(place.target)
+        summary = read_summary(known.summary)
+        for handler, name in place.declarations:
+            yield PlaceFacts(
+                handler=handler,
+                name=name,
+                location=place.location,
+                target=place.target,
+                is_declared=False,
+                is_recorded=True,
+                summary=summary,
+                is_approved=summary is not None and summary.ended_ms <= known.approved_ms,
+                rival=known.rival,
+            )
 
 
-def _identify(place: PlaceFacts | RecordedPlace) -> PlaceKey:
+def _find_surprises(place: PlaceFacts) -> Iterator[PlaceProblem]:
+    summary = place.summary
+    if summary is None or not place.awaits_approval:
+        return
+    surprises = []
+    if excess := summary.add_up(Standing.EXCESS).files:
+        surprises.append(f"rows let go of {counted(excess, 'file')}, and `rows_max` is {summary.rows_max:,} a day")
+    if summary.has_more_missing:
+        surprises.append(f"the values that name no file have risen to {summary.missing:,}, so nothing is deleted")
+    if wanted := summary.add_up(Standing.WANTED_BACK).files:
+        surprises.append(f"rows name {counted(wanted, 'deleted file')} again, perhaps by chance")
+    advice = _advise("approve", place.handler)
+    text = (
+        f"an approval is needed in {_name_place(place)}: {'; '.join(surprises)}; if that is a mistake, correct the rows,"
+        f" and otherwise run {_quote(advice)}"
+    )
+    yield PlaceProblem(place=place, reason=WarningReason.APPROVAL_NEEDED, text=text, advice=advice)
+
+
+def _identify(place: PlaceFacts) -> PlaceKey:
     return place.handler, place.name, place.target
 
 
-def _name_place(place: PlaceFacts | RecordedPlace) -> str:
+def _name_place(place: PlaceFacts) -> str:
     return f"{place.location} ({_label(place)})"
 
 
-def _label(place: PlaceFacts | RecordedPlace) -> str:
+def _label(place: PlaceFacts) -> str:
     return f"handlers.{place.handler}.references.{place.name}"
 
 

@@ -9,7 +9,7 @@ Invariants (I19):
 - A protection is granted only if the file is still there once the lease exists. From then on no cleanup can begin.
 - This node's state may lag, so it only suggests the first form. What follows "not found" rests on a linearizable read.
 - A protection is never released for want of an answer from the store (I18).
-- No protection comes beside another program's resource, such as an upload's, unless a row holds the file.
+- Beside another program's resource, such as an upload's, a protection is a guest. A row may already name the file.
 - A reader whose protection is refused hears that the resource is not found, and so asks `FindOwner` again: see
   `reader_limits`.
 """
@@ -21,11 +21,12 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api import errors, place_entry, row_files, rows, tickets
+from garbagetruck.cluster.api import errors, tickets
+from garbagetruck.cluster.api.references import entry, row_files, rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
-from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.api.references.reader_limits import ALARM, RefusalKey
+from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
@@ -54,8 +55,6 @@ class _Item:
     """The file that the acquire may protect, or None if it is not a reader's."""
     is_protection: bool = False
     """True if the latest operation is the protection, instead of `asked`."""
-    visits_unsaved_file: bool = False
-    """True if it gets no protection, because that would be a guest of an upload which no row is known to hold."""
     result: Outcome | CallError | None = None
 
     @property
@@ -67,11 +66,10 @@ async def commit(
     call: Call, requests: Sequence[AnyAcquireRequest], operations: Sequence[AcquireLease]
 ) -> list[Outcome | CallError]:
     """Commit the operations of these requests, and return an outcome or an error for each."""
-    refusals = await place_entry.find_refusals(call, operations)
+    refusals = await entry.find_refusals(call, operations)
     items = [_plan(call, request, operation) for request, operation in zip(requests, operations, strict=True)]
     for position, refusal in refusals.items():
         items[position].result = refusal
-    await _spare_unsaved_files(call, items)
     await _send(call, [each for each in items if each.result is None], is_first=True)
     await _catch_up_with_leader(call, [each for each in items if _was_not_found(each)])
     repeated = [each for each in items if _should_try_other_form(call, each)]
@@ -124,34 +122,6 @@ def _is_left_to_rows(call: Call, operation: AcquireLease) -> bool:
     return row_files.is_left_to_rows(call.node.machine.resource(call.namespace, operation.resource))
 
 
-async def _spare_unsaved_files(call: Call, items: Sequence[_Item]) -> None:
-    """Take the protection from each item that would be a guest of an upload which no row is known to hold."""
-    visits = [(each, each.file.cleanup.target) for each in items if each.file and _visits_upload(call, each, each.file)]
-    for item in items:
-        item.visits_unsaved_file = False
-    if not visits:
-        return
-    saved: set[str] = set()
-    with suppress(RowsUnavailable):
-        holdings = await rows.look_up(call, [target for _, target in visits])
-        saved = {target for target, holding in holdings.items() if row_files.is_saved(holding)}
-    for item, target in visits:
-        if target not in saved:
-            item.visits_unsaved_file = True
-            item.is_protection = False
-
-
-def _visits_upload(call: Call, item: _Item, file: RowFile) -> bool:
-    """Return True if the protection would be a new guest of a resource that a program has leased with a cleanup."""
-    machine = call.node.machine
-    owner = machine.find_ownership(file.cleanup.target).owner
-    name = item.asked.resource
-    if owner is None or row_files.is_left_to_rows(owner) or owner.key == (call.namespace, name):
-        return False
-    is_back_after_restore = item.asked.lost_generation and machine.was_restored_recently
-    return not (is_back_after_restore or row_files.is_guest_name(call, file, name))
-
-
 async def _send(call: Call, items: Sequence[_Item], *, is_first: bool) -> None:
     """Commit each item's operation, and store its result.
 
@@ -178,7 +148,7 @@ def _was_not_found(item: _Item) -> bool:
 
 
 async def _catch_up_with_leader(call: Call, items: Sequence[_Item]) -> None:
-    """Bring this node's state up to the one that refused these items, and decide again which visit unsaved files."""
+    """Bring this node's state up to the one that refused these items."""
     if not items:
         return
     try:
@@ -186,14 +156,12 @@ async def _catch_up_with_leader(call: Call, items: Sequence[_Item]) -> None:
     except OperatingError as error:
         for item in items:
             item.result = _to_call_error(item, error)
-    else:
-        await _spare_unsaved_files(call, items)
 
 
 def _should_try_other_form(call: Call, item: _Item) -> bool:
     """Return True if a refused acquire should be sent as its protection, or a refused protection as it was asked."""
     refusal = item.result
-    if item.file is None or item.visits_unsaved_file or not isinstance(refusal, Refused):
+    if item.file is None or not isinstance(refusal, Refused):
         return False
     if refusal.reason is Reason.REQUEST_ID_REUSED:  # This is a retry, and its first attempt took the other form.
         return True

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
+from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused

@@ -1,9 +1,9 @@
-"""Places holds on files that only rows hold, so that a legal hold wins over a dropped row (I19).
+"""Places holds on files that only rows hold, so that a legal hold wins over a deleted row (I19).
 
 Such a file has no resource, or only one that ends with its readers. So the node takes a lease that only protects, puts
 the hold on that resource, and releases the lease. If the node dies in between, the lease expires, and deletes nothing.
 If a resource of another tenant owns the file, the hold's resource is a guest. An upload that is still tracked counts as
-such a file once a row holds it.
+such a file, because a row may name it.
 """
 
 from contextlib import suppress
@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_location
 from garbagetruck.base.units import MINUTE_MS
-from garbagetruck.cluster.api import errors, owners, readers, row_files
+from garbagetruck.cluster.api import errors, owners
+from garbagetruck.cluster.api.references import readers, row_files
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records import Resource
@@ -72,16 +73,11 @@ def _choose_resource(call: Call, file: RowFile) -> Resource | None:
 
 
 async def _find_file_to_hold(call: Call, text: str) -> RowFile | None:
-    """Do what `_find_file` does, but leave out an upload that has the name `text`, or that no row holds."""
+    """Do what `_find_file` does, but leave out an upload that has the name `text`."""
     file = await _find_file(call, text)
-    if file is None:
-        return None
-    owner = call.node.machine.find_ownership(file.cleanup.target).owner
-    if owner is None or row_files.is_left_to_rows(owner) or row_files.is_guest_name(call, file, text):
-        return file
-    if owner.key == (call.namespace, text) or not await readers.is_held_by_rows(call, file):
-        return None
-    return await _find_file(call, text)  # The state may have changed while the database was asked.
+    owner = file and call.node.machine.find_ownership(file.cleanup.target).owner
+    is_upload = owner is not None and not row_files.is_left_to_rows(owner) and owner.key == (call.namespace, text)
+    return None if is_upload else file
 
 
 async def _find_file(call: Call, text: str) -> RowFile | None:

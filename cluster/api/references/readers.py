@@ -1,10 +1,10 @@
 """Tells a program that is about to read a file in a place what to lease, or why nothing can protect the file (I19).
 
 Invariants:
-- A reader's resource, that of a dropped row, or that of a file which a row holds, never makes another caller fail. A
-  caller that cannot lease it is treated as if the file were untracked, and its own resource becomes a guest.
+- No resource of a file in a place makes another caller fail, because a row may name the file. A caller that cannot
+  lease that resource is treated as if the file were untracked, and its own resource becomes a guest.
 - A ticket in a place protects its file, or the file is kept.
-- A file that a row holds is never reported as gone.
+- A file that the last survey has found needed is never reported as gone.
 """
 
 import asyncio
@@ -12,20 +12,23 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api import errors, places, row_files, rows, tickets
+from garbagetruck.base.references import Standing
+from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.cluster.api import errors, places, tickets
+from garbagetruck.cluster.api.references import row_files, rows
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.place_acquires import OTHER_RESOURCE, PRESENCE_PROBLEMS, build_refusal_key
-from garbagetruck.cluster.api.reader_limits import ALARM, describe_full_quota
-from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.api.references.acquires import OTHER_RESOURCE, PRESENCE_PROBLEMS, build_refusal_key
+from garbagetruck.cluster.api.references.reader_limits import ALARM, describe_full_quota
+from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.records import Resource, ResourceState
+from garbagetruck.cluster.machine.records import Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.records.operations import AcquireLease
-from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused
 from garbagetruck.cluster.machine.targets import Ownership
 from garbagetruck.cluster.references import RowsUnavailable
 
 DECISION_WAIT_S_MAX = 1.0
-"""How long a reader waits for the leader to notice the row of a file whose cleanup has just been claimed."""
+"""How long a reader waits for the leader to spare a needed file whose cleanup has just been claimed."""
 POLL_S = 0.02
 
 
@@ -41,31 +44,27 @@ class Offer(NamedTuple):
 
 
 async def find_ownership(call: Call, file: RowFile, ticket: str) -> Ownership:
-    """Return the file's ownership, without an owner that the caller cannot lease, if rows decide about the file.
+    """Return the file's ownership, without an owner that the caller cannot lease.
 
     If the ticket is a guest's, that guest takes the place of the owner. The result is current until the next `await`.
     """
     machine = call.node.machine
     target = file.cleanup.target
-    if machine.find_ownership(target).is_going and await is_held_by_rows(call, file):
+    if machine.find_ownership(target).is_going and await _is_needed(call, file):
         await _wait_for_decision(call, target)
         if machine.find_ownership(target).is_going:
             return Ownership()
-    found = _find_ownership_now(call, file, ticket)
-    if found.is_kept or found.is_going or not _is_closed(call, found.owner, ticket):
-        return found
-    is_held = await is_held_by_rows(call, file)
-    found = _find_ownership_now(call, file, ticket)
-    return Ownership(is_kept=found.is_kept) if is_held and _is_closed(call, found.owner, ticket) else found
+    return _find_ownership_now(call, file, ticket)
 
 
 def _find_ownership_now(call: Call, file: RowFile, ticket: str) -> Ownership:
-    """Do that part of `find_ownership` which needs no database."""
     found = call.node.machine.find_ownership(file.cleanup.target)
     for guest in row_files.list_guests(call, file.cleanup.target):
         if _is_ticket_of(call, ticket, guest) and not found.is_kept:
             return Ownership(guest)
     owner = found.owner
+    if _is_closed(call, owner, ticket) and not (found.is_kept or found.is_going):
+        return Ownership()
     if owner is None or not row_files.is_left_to_rows(owner):
         return found
     if _may_join(call, file, owner, ticket) or _is_ticket_of(call, ticket, owner):
@@ -91,16 +90,26 @@ def _may_join(call: Call, file: RowFile, owner: Resource, ticket: str) -> bool:
     return row_files.may_lease(call, file, owner.name, ticket)
 
 
-async def is_held_by_rows(call: Call, file: RowFile) -> bool:
-    """Return True if the database will stop the file's cleanup. Raise `CallError` if that may be so, but is unknown."""
+async def _is_needed(call: Call, file: RowFile) -> bool:
+    """Return True if the file stays or comes back for its rows. Raise `CallError` if that may be so, but is unknown."""
     target = file.cleanup.target
     try:
-        return row_files.is_saved((await rows.look_up(call, [target]))[target])
+        standing = (await rows.look_up(call, [target]))[target].standing
     except RowsUnavailable:
         if call.node.machine.find_ownership(target).owner is None:  # Its cleanup is over.
             return False
-        message = f"it is not known whether a row holds {file.location}: its database does not answer; try again"
+        message = f"it is not known whether a row holds {file.location}: no survey can be read; try again"
         raise errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS) from None
+    return standing is not None and (standing.is_held or standing is Standing.WANTED_BACK)
+
+
+async def has_come_back(call: Call, location: str, ticket: LeaseView) -> bool:
+    """Return True if the file of a ticket was cleaned, and is there again. Only a drawn name is surely the same file."""
+    record = call.node.machine.resource(call.namespace, ticket.resource)
+    if not isinstance(record, Tombstone) or record.erasure_id or not DRAWN_NAME.search(location.rpartition("/")[2]):
+        return False
+    file = row_files.find_by_location(call, location)
+    return file is not None and await row_files.inspect(call, file) is Presence.FILE
 
 
 async def _wait_for_decision(call: Call, target: str) -> None:

@@ -87,17 +87,11 @@ async def inspect_or_fail(call: Call, file: RowFile) -> Presence:
 def is_left_to_rows(record: Resource | Tombstone | None) -> bool:
     """Return True unless the record is a resource that a program has leased with a cleanup of its own, or without one.
 
-    Only the database then decides about the file: it has no resource, a reader's, or that of a dropped row.
+    Only the rows then decide about the file: it has no resource, a reader's, or one that a survey has made.
     """
     if not isinstance(record, Resource):
         return True
     return record.only_protects or (record.why is not None and record.why.cause is Cause.DROPPED)
-
-
-def is_saved(holding: Holding) -> bool:
-    """Return True if the database would stop the file's cleanup, and go on holding the file."""
-    is_held = holding.columns or holding.undo_left_ms or holding.awaits_approval or holding.is_excepted
-    return bool(is_held) and not holding.has_tombstone
 
 
 def list_guests(call: Call, target: str) -> list[Resource]:
