@@ -10,11 +10,11 @@ from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, owners, pages, translate
-from garbagetruck.cluster.api.references.preview import preview_places
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
+from garbagetruck.cluster.api.references.preview import preview_places
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.gateway import ReadView

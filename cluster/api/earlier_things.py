@@ -14,9 +14,9 @@ import asyncio
 
 from garbagetruck.base.references import Standing
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.gateway import StoreUnavailable, TargetUnobservable
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
@@ -106,7 +106,7 @@ def _read_worker_answer(answer: worker_pb2.TaskAnswer) -> bool:
 
 
 async def _is_named_by_rows(call: Call, cleanup: CleanupSpec) -> bool:
-    """Return True if the last survey saw a row name the file. That row then protects it, and it must go with the row."""
+    """Return True if the last survey saw a row name the file. The file must then stay and go with that row."""
     if call.node.references.find_place_of(cleanup.target) is None:
         return False
     try:

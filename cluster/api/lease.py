@@ -17,11 +17,22 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import access, earlier_things, errors, leased_files, marked_things, pages, places, silent_sessions, tickets, translate
-from garbagetruck.cluster.api.references import acquires, entry
+from garbagetruck.cluster.api import (
+    access,
+    earlier_things,
+    errors,
+    leased_files,
+    marked_things,
+    pages,
+    places,
+    silent_sessions,
+    tickets,
+    translate,
+)
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
+from garbagetruck.cluster.api.references import acquires, entry
 from garbagetruck.cluster.api.references.acquires import AnyAcquireRequest
 from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from garbagetruck.base.object_stores import ObjectUrl, is_object_target, parse_object_url
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.api import errors, places
-from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call, expect_outcome
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Resource, Tombstone

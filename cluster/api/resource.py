@@ -11,10 +11,10 @@ from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.base.waits import ERASING
 from garbagetruck.cluster.access.grants import OPERATE, READ
 from garbagetruck.cluster.api import errors, owners, pages, translate
-from garbagetruck.cluster.api.references import holds, rows
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
+from garbagetruck.cluster.api.references import holds, rows
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.cleaning import Obstacle
@@ -121,8 +121,7 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
     operation = await holds.address_removal(call, operation)
     if not call.rights.grant.can(OPERATE):
         known = (await call.read()).machine.resource(call.namespace, operation.resource)
-        holds = known.holds if isinstance(known, Resource) else ()
-        for each in holds:
+        for each in known.holds if isinstance(known, Resource) else ():
             if each.id == request.hold_id and (each.actor != call.resolve_actor_name() or each.id in REFUSAL_HOLDS):
                 call.rights.deny(f'remove the hold "{each.id}"', ("its own holds",))
         if call.rights.enforced:  # The hold may be replaced meanwhile, so the state machine checks its owner again.

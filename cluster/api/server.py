@@ -32,13 +32,30 @@ from garbagetruck.cluster.access.certificates import Certificates
 from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
 from garbagetruck.cluster.access.local_users import LocalUsers, Owner
-from garbagetruck.cluster.api import acceptance, access, audit, cleanup, cluster, errors, event, history, lease, namespace, repeated_keeps, resource, session_stream, targets, temporary, worker
-from garbagetruck.cluster.api.references import approvals
+from garbagetruck.cluster.api import (
+    acceptance,
+    access,
+    audit,
+    cleanup,
+    cluster,
+    errors,
+    event,
+    history,
+    lease,
+    namespace,
+    repeated_keeps,
+    resource,
+    session_stream,
+    targets,
+    temporary,
+    worker,
+)
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.callers import Context, Port, extract_call_credentials, has_tls
 from garbagetruck.cluster.api.erasing import service as erasing
 from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
+from garbagetruck.cluster.api.references import approvals
 from garbagetruck.cluster.api.rights import UNCHECKED, Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, NoLeader, OperatingError, Overloaded, Starting

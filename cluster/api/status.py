@@ -155,7 +155,9 @@ def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
     own_places = [each for each in status.places if each.namespace and grant.covers(each.namespace)]
     for place in own_places:
-        place.blocked_because = place.blocked_because and f'nothing is deleted in {place.location}; only a grant on "*" can see why'
+        place.blocked_because = (
+            place.blocked_because and f'nothing is deleted in {place.location}; only a grant on "*" can see why'
+        )
         place.ClearField("rival")
     del status.places[:]
     status.places.extend(own_places)

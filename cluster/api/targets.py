@@ -4,8 +4,8 @@ Invariants:
 - An item is reported as `INVALID` only if its cleanup's parameters are rejected, or name a folder that no cleanup
   deletes. Denied access, or an unknown or disabled handler, fails the whole call, so that a caller cannot mistake it
   for `UNTRACKED`.
-- A file in a place is `UNTRACKED` only if the last survey has seen it, and has found that no row holds it or has held it.
-  Any other is `KEPT`, which clients take as not to be deleted. If no survey can be read, the whole call fails.
+- A file in a place is `UNTRACKED` only if the last survey has found that no row holds it, and that it has no undo
+  window. Any other is `KEPT`, which clients take as not to be deleted. If no survey can be read, the call fails.
 - A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster.
 """
 
@@ -15,10 +15,10 @@ from itertools import batched
 from garbagetruck.base.references import GROUPS
 from garbagetruck.base.references import Standing as Surveyed
 from garbagetruck.cluster.api import access, errors, pages
-from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_text
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.api.rights import Rights
 from garbagetruck.cluster.machine.records import CleanupSpec
@@ -115,7 +115,9 @@ async def _add_what_rows_hold(
             place=place.location if place else "",
         ) from error
     response.in_places.extend(files)
-    response.held_by_rows.extend(position for position, target in files.items() if holdings[target].standing not in WITHOUT_ROWS)
+    response.held_by_rows.extend(
+        position for position, target in files.items() if holdings[target].standing not in WITHOUT_ROWS
+    )
     for position in response.held_by_rows:
         if response.standings[position] == resource_pb2.STANDING_UNTRACKED:
             response.standings[position] = resource_pb2.STANDING_KEPT

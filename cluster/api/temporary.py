@@ -26,12 +26,12 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import errors, marked_things, places, tickets, translate
-from garbagetruck.cluster.api.references import entry, readers, row_files, rows
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
-from garbagetruck.cluster.api.references.folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
+from garbagetruck.cluster.api.references import entry, readers, row_files, rows
+from garbagetruck.cluster.api.references.folders import describe_folder
 from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence, StoreUnavailable
 from garbagetruck.cluster.machine.records import (
@@ -249,7 +249,7 @@ async def _respond_to_reader(
 ) -> temporary_pb2.FindOwnerResponse:
     """Name the resource that will protect a file which is left to its rows, or else say why nothing protects it.
 
-    The response has no generation, because any resource of that name will do: see `references/acquires`. A client looks for
+    The response has no generation, because any resource of that name will do: see `acquires`. A client looks for
     a local file only if it gets no resource, so the node looks first.
     """
     was_going = call.node.machine.find_ownership(file.cleanup.target).is_going
@@ -828,7 +828,7 @@ def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest
             call, f"{location} lies in no root, so it needs no ticket; pass on its path or URL instead"
         )
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
-    # A holder that came back for a forgotten resource still names the generation of that one: see `references/acquires`.
+    # A holder that came back for a forgotten resource still names the generation of that one: see `acquires`.
     is_same = is_same or (_is_in_row_place(call, thing) and _is_leased_by_caller(call, thing))
     if request.generation and not is_same:
         raise _gone_error(thing.place, "is gone")

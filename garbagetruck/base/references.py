@@ -7,6 +7,7 @@ database name the files of one place. A *survey* lists the place and reads its d
 
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -14,6 +15,8 @@ import msgspec
 from garbagetruck.base.units import DAY_MS
 
 UNDO_WINDOW_MS = 7 * DAY_MS
+SUMMARIES_CACHED_MAX = 1_000
+"""As many as a cluster can have places."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +133,11 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def awaits_approval(self) -> bool:
         return self.has_more_missing or self.add_up(Standing.EXCESS, Standing.WANTED_BACK).files > 0
+
+
+@lru_cache(maxsize=SUMMARIES_CACHED_MAX)
+def read_summary(stored: bytes) -> Summary | None:
+    return msgspec.json.decode(stored, type=Summary) if stored else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

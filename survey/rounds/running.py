@@ -228,7 +228,7 @@ class _Round:
             ended_ms=self._now_ms(),
             searched_ms=judging.windows.searched_ms,
             amounts=findings.list_amounts(),
-            examples=dict(findings.examples),
+            examples=findings.list_examples(),
             going=findings.list_going(),
             excess_from_ms=min(judging.excess_ms, default=0),
             excess_until_ms=max(judging.excess_ms, default=0),

@@ -1,11 +1,9 @@
 """Builds the `Erasure` message from a mark, from the record of its end, or from a plan."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import translate
-from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan

@@ -16,22 +16,20 @@ Invariants (I19):
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors, tickets
-from garbagetruck.cluster.api.references import entry, row_files, rows
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.references import entry, row_files
 from garbagetruck.cluster.api.references.reader_limits import ALARM, RefusalKey
 from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Outcome, Reason, Refused
-from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import lease_pb2
 
 AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem

@@ -14,7 +14,7 @@ from garbagetruck.cluster.api.cluster import fetch_all_statuses
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.references.report import PlaceReport
 from garbagetruck.cluster.machine.records.operations import ApproveSurvey
-from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX
 from garbagetruck.v1 import cleanup_pb2
 
@@ -76,9 +76,9 @@ def _check_request(call: Call, request: cleanup_pb2.ApproveRequest) -> None:
 
 def _require_surveys(call: Call, places: list[PlaceFacts]) -> None:
     """During an upgrade, files may wait under an older leader. It would be wrong to say that nothing waits."""
-    if places and not call.node.machine.features.shared_places:
-        message = "the places get their first survey once all nodes are upgraded; finish the upgrade first"
-        raise errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, message))
+    examples = [ApproveSurvey(0, "", "", each.target, 0, 0) for each in places]
+    if refusal := call.node.machine.check_feature_level(examples):
+        raise errors.from_refusal(refusal)
 
 
 def _show(call: Call, place: PlaceFacts, summary: Summary) -> cleanup_pb2.PlaceApproval:
@@ -111,7 +111,7 @@ def _show(call: Call, place: PlaceFacts, summary: Summary) -> cleanup_pb2.PlaceA
 def _read_token(
     call: Call, places: list[PlaceFacts], position: int, approval: cleanup_pb2.Approval
 ) -> tuple[PlaceFacts, _Shown]:
-    """Return the place of an approval, and what was shown of it. Raise `CallError` unless a dry run can have shown that."""
+    """Return the place of an approval, and what was shown of it. Raise `CallError` for a false token."""
     field = f"approvals[{position}]"
     named = [each for each in places if each.name == approval.name]
     if not named:
@@ -136,5 +136,7 @@ async def _approve(call: Call, shown: _Shown) -> cleanup_pb2.PlaceApproval:
     if shown.ended_ms <= call.node.machine.surveys_of(shown.target).approved_ms:
         return cleanup_pb2.PlaceApproval()
     actor = call.resolve_actor_name()
-    await call.submit(ApproveSurvey(call.entered_ms, "", actor, shown.target, shown.ended_ms, shown.missing), Acknowledged)
+    await call.submit(
+        ApproveSurvey(call.entered_ms, "", actor, shown.target, shown.ended_ms, shown.missing), Acknowledged
+    )
     return cleanup_pb2.PlaceApproval(values=shown.excess, returning=shown.returning, missing=shown.risen_missing)

@@ -62,7 +62,7 @@ def _build_no_answer_error(call: Call, target: str, problem: str) -> errors.Call
 
 
 async def add_mentions(call: Call, targets: Sequence[erasure_pb2.ErasureTarget]) -> None:
-    """Add what the last survey knows. The erasure may be marked already, so a survey that cannot be read is no error."""
+    """Add what the last survey knows. The erasure may be marked already, so an unreadable survey is no error."""
     files = {each.target: each for each in targets if call.node.references.find_place_of(each.target)}
     if files:
         with suppress(RowsUnavailable):

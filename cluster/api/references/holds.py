@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from garbagetruck.base.targets import is_location
 from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.cluster.api import errors, owners
-from garbagetruck.cluster.api.references import readers, row_files
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.references import row_files
 from garbagetruck.cluster.api.references.row_files import RowFile
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Presence

@@ -6,8 +6,8 @@ Invariant: a caller learns of a place only if it may scan the place, or may see 
 from garbagetruck.base.commands import argument_words, format_inline
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.references import PlaceFacts, Standing
-from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.references import rows
 from garbagetruck.v1 import cleanup_pb2
 
 

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from garbagetruck.base.references import Standing
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import errors, places, tickets
-from garbagetruck.cluster.api.references import row_files, rows
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.references import row_files, rows
 from garbagetruck.cluster.api.references.acquires import OTHER_RESOURCE, PRESENCE_PROBLEMS, build_refusal_key
 from garbagetruck.cluster.api.references.reader_limits import ALARM, describe_full_quota
 from garbagetruck.cluster.api.references.row_files import RowFile
@@ -104,7 +104,7 @@ async def _is_needed(call: Call, file: RowFile) -> bool:
 
 
 async def has_come_back(call: Call, location: str, ticket: LeaseView) -> bool:
-    """Return True if the file of a ticket was cleaned, and is there again. Only a drawn name is surely the same file."""
+    """Return True if the file of a ticket was cleaned, and is there again. Only a drawn name proves it the same."""
     record = call.node.machine.resource(call.namespace, ticket.resource)
     if not isinstance(record, Tombstone) or record.erasure_id or not DRAWN_NAME.search(location.rpartition("/")[2]):
         return False

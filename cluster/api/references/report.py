@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from garbagetruck.base.commands import PROGRAM, argument_words, decode_words, encode_words, format_inline
+from garbagetruck.base.plurals import counted
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.references import GROUPS, PlaceFacts, Standing, read_summary
 from garbagetruck.base.waits import Wait
-from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.api.references.surveys import build_survey_message
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import MemberRecord, MemberRole

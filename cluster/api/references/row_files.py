@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from garbagetruck.base.object_stores import URL_PATTERN
-from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import places, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError

@@ -17,8 +17,8 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.references import Holding, PlaceFacts, Standing
-from garbagetruck.cluster.api.references import row_files
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.references import row_files
 from garbagetruck.cluster.api.references.folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.machine import Machine
@@ -27,7 +27,7 @@ from garbagetruck.cluster.references import References, RowsUnavailable
 from garbagetruck.v1 import resource_pb2
 
 TIMEOUT_SHARE = 0.5
-"""The share of a call's remaining time that reading a survey may take, so that the caller learns why it has no answer."""
+"""The share of a call's remaining time for reading a survey, so that the caller learns why it has no answer."""
 NO_SURVEY = "no survey is complete yet"
 
 _FATES = frozendict(

@@ -2,17 +2,14 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
-
-import msgspec
+from functools import cached_property
 
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
-from garbagetruck.base.references import Declaration, Summary
+from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.cleanup.references.jobs import Openers
 from garbagetruck.cluster.cleanup.references.locating import Site
 from garbagetruck.cluster.handlers.references import DeclaresPlaces, HoldsPlaces
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.references.places import PLACES_MAX
 from garbagetruck.survey.rounds.orders import Owner, Policy
 
 
@@ -51,11 +48,6 @@ def build_owner(machine: Machine, target: str) -> Owner:
         incarnation=machine.incarnation,
         overruled=machine.surveys_of(target).overruled,
     )
-
-
-@lru_cache(maxsize=PLACES_MAX)
-def read_summary(stored: bytes) -> Summary | None:
-    return msgspec.json.decode(stored, type=Summary) if stored else None
 
 
 def describe_rival(rival: str, handler: str) -> str:

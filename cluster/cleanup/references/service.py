@@ -13,13 +13,13 @@ from typing import override
 
 import structlog
 
-from garbagetruck.base.references import Holding, PlaceFacts, Summary
+from garbagetruck.base.references import Holding, PlaceFacts, Summary, read_summary
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_in_child
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
-from garbagetruck.cluster.cleanup.references.plans import Plan, describe_rival, read_summary
+from garbagetruck.cluster.cleanup.references.plans import Plan, describe_rival
 from garbagetruck.cluster.cleanup.references.questions import Questions
 from garbagetruck.cluster.cleanup.references.surveyor import Context, Surveyor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry

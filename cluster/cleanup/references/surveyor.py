@@ -19,13 +19,13 @@ from itertools import batched
 import msgspec
 import structlog
 
-from garbagetruck.base.references import Standing
+from garbagetruck.base.references import Standing, read_summary
 from garbagetruck.base.units import DAY_MS, NS_PER_MS
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
 from garbagetruck.cluster.cleanup.references import jobs, naming, rulings, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.handover import Handover
-from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner, read_summary
+from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner
 from garbagetruck.cluster.cleanup.references.rulings import NEXT_SURVEY, Course, Ruling
 from garbagetruck.cluster.cleanup.references.tracked import Life, Tracked, find_tracked, get_life, is_made_by_survey
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry

@@ -141,8 +141,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_TARGET_IN_USE: _ErrorReason.ValueType  # 24
     """Another resource owns the cleanup's target. With `unkeep`: the target is leased under another kept name. Metadata:
-    `target`; `owner` and `owner_namespace` if your grant covers them.
-    Remedy: Lease that resource.
+    `target`; `owner` and `owner_namespace` if your grant covers them. For an erasure: a row names the file (metadata:
+    `column`), or the option `except` of its place covers it.
+    Remedy: Lease that resource. For an erasure, delete the row first.
     """
     ERROR_REASON_TARGET_OVERLAPS: _ErrorReason.ValueType  # 25
     """The target lies within another resource's (metadata: `target`, `container`, `owner`, `owner_namespace`), or
@@ -440,8 +441,9 @@ the lease without `keep_resource`.
 """
 ERROR_REASON_TARGET_IN_USE: ErrorReason.ValueType  # 24
 """Another resource owns the cleanup's target. With `unkeep`: the target is leased under another kept name. Metadata:
-`target`; `owner` and `owner_namespace` if your grant covers them.
-Remedy: Lease that resource.
+`target`; `owner` and `owner_namespace` if your grant covers them. For an erasure: a row names the file (metadata:
+`column`), or the option `except` of its place covers it.
+Remedy: Lease that resource. For an erasure, delete the row first.
 """
 ERROR_REASON_TARGET_OVERLAPS: ErrorReason.ValueType  # 25
 """The target lies within another resource's (metadata: `target`, `container`, `owner`, `owner_namespace`), or

@@ -1166,7 +1166,9 @@ class InspectTargetsResponse(_message.Message):
 
     @_builtins.property
     def held_by_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those of these positions whose target the last survey has found held, or waiting after it has lost its row."""
+        """Those of these positions whose target a row may hold: the last survey has found it held, has found it waiting after
+        it has lost its row, or has not seen it.
+        """
 
     def __init__(
         self,
