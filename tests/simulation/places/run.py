@@ -4,10 +4,10 @@ import math
 from types import SimpleNamespace
 from unittest import mock
 
+from garbagetruck.base.references import read_summary
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.references import jobs, surveyor
-from garbagetruck.cluster.cleanup.references.plans import read_summary
 from garbagetruck.cluster.machine.records.operations import ApproveSurvey
 from tests.simulation.places import faults, races
 from tests.simulation.places.cluster import Cluster
