@@ -3,7 +3,7 @@
 Invariants (I19):
 
 - A file waits only on evidence for this very file, or in a folder of `unnamed`.
-- Whatever needs or changes a file ends its undo window.
+- Whatever needs or changes a file ends its undo window. So does the end of a cleanup that the file has outlived.
 - A file that no row has ever named waits until a row names a path that was first listed later.
 - A file is due only if its window is over, and neither a surprise nor an obstacle stands against it.
 """
@@ -133,13 +133,17 @@ class Judging:
         if exceeded is not None and exceeded < self.rows_max and surprises.find_excess(unapproved, exceeded):
             self.rows_max = exceeded
         excess_ms = surprises.find_excess(unapproved, self.rows_max)
+        room = self._order.room
         for number in waiting:
             entry = self.entries[number]
             if entry.missed_ms in excess_ms:
                 self.excess_ms.add(entry.missed_ms)
                 self.entries[number] = entry._replace(standing=Standing.EXCESS)
             elif is_allowed and self.windows.is_over(entry):
-                self.entries[number] = entry._replace(standing=Standing.DUE, due=WAS_DUE)
+                has_cleanup = self._has_cleanup(self._seen.files.get_path(number))
+                is_handed_over = has_cleanup or room > 0
+                self.entries[number] = entry._replace(standing=Standing.DUE, due=WAS_DUE, is_handed_over=is_handed_over)
+                room -= not has_cleanup
 
     def find_naming(self, number: int) -> tuple[int, Evidence] | None:
         """Return the source that names a file now, and how it does."""
@@ -165,9 +169,13 @@ class Judging:
         self.suspects.append(number)
         if entry.standing == Standing.MENTIONED:
             return entry
-        if self._starts_again or not entry.missed_ms or self._has_just_ended(file.path):
+        may_be_restored = entry.is_handed_over and not self._has_cleanup(file.path)
+        if self._starts_again or may_be_restored or not entry.missed_ms or self._has_just_ended(file.path):
             entry = entry._replace(missed_ms=self._seen.at_ms, searches=0)
-        return entry._replace(standing=Standing.WAITING)
+        return entry._replace(standing=Standing.WAITING, is_handed_over=False)
+
+    def _has_cleanup(self, path: str) -> bool:
+        return path in self._order.orphans or path in self._order.ended
 
     def _carry_over(self, number: int, file: File, earlier: Entry | None) -> Entry:
         """Return what still holds of the earlier entry."""

@@ -22,7 +22,7 @@ LEASE = 1
 NEVER_DUE, WAS_DUE, MAY_HAVE_BEEN_DUE = range(3)
 """Whether a survey has let this file go. Only a lost record leaves that in doubt."""
 
-_ROW = struct.Struct("<QQqqqIIIBBBx")
+_ROW = struct.Struct("<QQqqqIIIBBB?")
 _KEY = struct.Struct("<Q")
 _SIGNATURE_BYTES = 32
 _LENGTH_BYTES = 8
@@ -49,6 +49,8 @@ class Entry(NamedTuple):
     """How many searches have not found the file since it was missed, up to two."""
     standing: int = 0
     due: int = NEVER_DUE
+    is_handed_over: bool = False
+    """True if the round has left the file to a cleanup, and has not only found it due."""
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):

@@ -109,6 +109,29 @@ def test_evidence_ends(event):
     assert leader.left == {OTHER, LONG}
 
 
+@pytest.mark.parametrize("surveys_between", [0, 1])
+def test_file_that_is_restored_by_hand_gets_a_new_window(surveys_between):
+    leader = drop(LONG)
+    leader.wait("174h")
+    for _ in range(surveys_between):
+        leader.survey()
+    leader.store.files[LONG] = leader.store.trash.pop()
+    leader.wait("7d")
+    assert LONG in leader.left
+    leader.wait("2d")
+    assert LONG not in leader.left
+
+
+def test_due_file_stays_due_while_it_waits_for_room_or_for_its_cleanup():
+    leader = drop(LONG, SHORT)
+    leader.wait("7d")
+    leader.now_ms += DAY_MS
+    assert leader.survey(room=1).due == [LONG]
+    leader.store.files[LONG] = leader.store.trash.pop()
+    report = leader.survey(orphans={LONG})
+    assert (report.verdicts[LONG].standing, report.due) == (Standing.DUE, [SHORT])
+
+
 def test_further_column_keeps_the_evidence():
     leader = drop(LONG)
     leader.declare(columns=("photos.key", "pages.body"))
