@@ -269,9 +269,10 @@ class NodeReferences(ApplyListener):
         if not self._leads():
             self._surveyors.clear()
             return None
-        if place is None or self.find_problem_of_plan(place) or self.places.plans[place.target].handler != key[0]:
+        if place is None or self.find_problem_of_plan(place):
             return None
-        return self.get_surveyor(place.target)
+        first = self.places.plans[place.target].declarations[0]
+        return self.get_surveyor(place.target) if (first.handler, first.name) == key else None
 
     # -- For the cluster of applications' tests, which runs nothing in the background ---------------------------------
 

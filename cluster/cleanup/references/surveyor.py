@@ -208,9 +208,9 @@ class Surveyor:
         if not is_current():
             raise JobError("the leader or its handlers have just changed")
         summary = report.summary
-        await self._propose(
-            NoteSurvey(target, order.serial, report.serial, summary.missing, msgspec.json.encode(summary))
-        )
+        stored = msgspec.json.encode(summary)
+        handler = self.plan.site.handler
+        await self._propose(NoteSurvey(target, handler, order.serial, report.serial, summary.missing, stored))
         files = sum(each.files for each in summary.amounts.values())
         _log.debug("place_surveyed", place=self.plan.location, files=files, took_ms=summary.ended_ms - summary.began_ms)
         return _Last(

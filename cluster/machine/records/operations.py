@@ -649,6 +649,8 @@ class NoteSurvey(Entry, frozen=True):
     """Note a complete survey of a place. It is refused unless the survey has gone on from the last one."""
 
     target: str
+    handler: str
+    """The handler in whose store the place lies."""
     previous_serial: str
     serial: str
     missing: int

@@ -9,6 +9,7 @@ Invariants:
 
 from msgspec.structs import replace
 
+from garbagetruck.cluster.machine import targets
 from garbagetruck.cluster.machine.records import EventType, SurveyedPlace, SurveyKey, sentences
 from garbagetruck.cluster.machine.records.operations import (
     ApproveSurvey,
@@ -37,6 +38,7 @@ def note_survey(state: State, operation: NoteSurvey) -> Acknowledged | Refused:
     missing = known.missing_approved if known.serial else operation.missing
     noted = replace(known, serial=operation.serial, summary=operation.summary, missing_approved=missing, overruled="")
     state.surveys.put(known.target, noted)
+    targets.on_handler_used(state, operation.handler)  # so that the next survey looks at the same store (I16)
     return Acknowledged()
 
 

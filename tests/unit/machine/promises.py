@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine.records.operations import (
     ReportCleanup,
     ResumeCleanups,
     SettleCleanup,
+    WithdrawOrphan,
 )
 from garbagetruck.cluster.machine.records.outcomes import (
     Acknowledged,
@@ -143,7 +144,7 @@ class Promises:
             case ReportCleanup(), CleanupReported():
                 self._note_report(asked, outcome)
                 self._note_early_success(machine, asked)
-            case KeepCleanup(), CleanupReported(state=ResourceState.CLEANED):
+            case (KeepCleanup(), CleanupReported(state=ResourceState.CLEANED)) | (WithdrawOrphan(), Acknowledged()):
                 self.settled.add((asked.namespace, asked.resource))
             case KeepTarget(), TargetKept():
                 self._note_target_keep(machine, asked, outcome)

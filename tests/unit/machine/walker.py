@@ -26,6 +26,7 @@ from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
     AdoptLevel,
+    ApproveSurvey,
     BoundStories,
     Caller,
     CancelErasure,
@@ -36,6 +37,7 @@ from garbagetruck.cluster.machine.records.operations import (
     DeleteNamespace,
     DiscardAbsent,
     EndPlace,
+    EndPostponement,
     EnterEpoch,
     EraseResource,
     ForgetResource,
@@ -46,15 +48,19 @@ from garbagetruck.cluster.machine.records.operations import (
     NoteAbsentHost,
     NoteDigest,
     NoteRefusal,
+    NoteReturn,
     NoteReusedRoot,
+    NoteRival,
     NoteRootConflict,
     NoteStreamClosed,
+    NoteSurvey,
     NoteTables,
     OpenBreaker,
     OpenSession,
     Operation,
     OperatorVerdict,
     OrphanDropped,
+    OverruleRival,
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
@@ -75,10 +81,12 @@ from garbagetruck.cluster.machine.records.operations import (
     SetFleetBrake,
     SetLimits,
     SetNamespace,
+    SetSurveyKey,
     SettleCleanup,
     SettleMember,
     TrustTables,
     WithCaller,
+    WithdrawOrphan,
 )
 from tests.support.integrity import state_of
 from tests.support.machine_driver import announcements, founder, leader_defaults, member, unfenced
@@ -101,6 +109,7 @@ CLEANUP = CleanupSettings(grace_ms_min=500, attempts_max=2, retry_delay_ms_min=4
 BRAKE = BrakeSettings(holders_min=2, share=0.5, window_ms=3_000)
 NO_BRAKE = BrakeSettings(enabled=False)
 TARGETS = ("a", "b", "ab", "a/x", "a/x/y", "c/d", "c", "e", "f", "g")
+RIVALS = ("staging", "testing")
 PLACES = ("file:/a", "file:/a/x", "file:/c")
 SPACES = ("default", "default", "default", "team")
 HOLDERS = ("ann", "bob", "cid", "dot")
@@ -163,6 +172,14 @@ WEIGHTS = {
     "rename_place": 1,
     "end_place": 2,
     "orphan_dropped": 3,
+    "set_survey_key": 1,
+    "note_survey": 1,
+    "note_rival": 1,
+    "overrule_rival": 1,
+    "approve_survey": 1,
+    "withdraw_orphan": 1,
+    "end_postponement": 1,
+    "note_return": 1,
     "read": 4,
     "erase": 2,
     "cancel_erasure": 2,
@@ -335,12 +352,45 @@ class Walker:
         return RenamePlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), "app", "scans")
 
     def end_place(self) -> Operation:
-        return EndPlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
+        asked = EndPlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
+        return self.rng.choice((asked, asked, replace(asked, handler="app", name="photos")))
 
     def orphan_dropped(self) -> Operation:
         name = f"r{self.rng.randrange(8)}"
         target = self.rng.choice(("a/x", "a/x/y", "c/d", "e"))
         return OrphanDropped(self.rng.choice(SPACES), name, CleanupSpec("file", (("path", target),), f"file:/{target}"))
+
+    def set_survey_key(self) -> Operation:
+        return SetSurveyKey(self.draw("key").encode())
+
+    def note_survey(self) -> Operation:
+        target = self.rng.choice(PLACES)
+        previous = self.rng.choice(("", self.replicas.leader.surveys_of(target).serial))
+        return NoteSurvey(target, "file", previous, self.draw("serial"), self.rng.randrange(3), b"{}")
+
+    def note_rival(self) -> Operation:
+        return NoteRival(self.rng.choice(PLACES), self.rng.choice(RIVALS))
+
+    def overrule_rival(self) -> Operation:
+        return OverruleRival(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), self.rng.choice(RIVALS))
+
+    def approve_survey(self) -> Operation:
+        return ApproveSurvey(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), self.rng.randrange(9), 1)
+
+    def some_life(self) -> tuple[str, str, int]:
+        """The namespace, name and generation of a resource without leases, if there is one."""
+        found = [each for each in state_of(self.replicas.leader).resources.values() if not each.leases]
+        return self.rng.choice([(*each.key, each.generation) for each in found] or [("default", "r0", 1)])
+
+    def withdraw_orphan(self) -> Operation:
+        return WithdrawOrphan(*self.some_life(), "a row has come")
+
+    def end_postponement(self) -> Operation:
+        return EndPostponement(*self.some_life())
+
+    def note_return(self) -> Operation:
+        dropped = self.orphan_dropped()
+        return NoteReturn(dropped.namespace, dropped.resource, dropped.cleanup, "a row has come")
 
     def finds_reference(self) -> bool:
         return self.replicas.leader.features.references and self.rng.random() < 0.4

@@ -1,156 +1,88 @@
 """A leader with a real machine and a real `file` handler, whose rows are in memory."""
 
 import asyncio
-import itertools
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import ClassVar
+from uuid import uuid4
 
-from msgspec.structs import replace
-
-from garbagetruck.base.references import Column, Declaration, Holding
+from garbagetruck.base.references import Declaration
 from garbagetruck.base.roots import TemporaryRoot
-from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.references.places import Places
+from garbagetruck.cluster.cleanup.references.child import run_here
 from garbagetruck.cluster.cleanup.references.service import NodeReferences
-from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, build_registry
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
-from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, EndingValues, Review, RowsUnknownError
 from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.records import CleanupSettings
-from garbagetruck.cluster.machine.records.operations import AcquireLease
+from garbagetruck.cluster.machine.records import CleanupSettings, Resource
+from garbagetruck.survey.errors import Failure, SurveyError
 from tests.integration.cleanup.one_leader import Leader
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver
 from tests.unit.cleanup.fakes import ProbeHandler
+from tests.unit.survey.rounds import Store, Tables
 
 GRACE_MS = 2_001
+WINDOW_MS = HOUR_MS
+SURVEY_EVERY_MS = WINDOW_MS // 4
 
 
 def run_blocking(call):
     return asyncio.get_running_loop().run_in_executor(None, call)
 
 
-def declare(place, *, prefix="photos/", handler="app", name="photos", **options):
-    columns = (Column("", "photos", "key"),)
-    return Declaration(handler=handler, name=name, place=f"{place}/", columns=columns, prefix=prefix, **options)
+def declare(place, *, handler="app", name="photos", **options):
+    usual = {"columns": ("photos.key",), "undo_window_ms": WINDOW_MS}
+    return Declaration(handler=handler, name=name, place=f"{place}/", **usual | options)
 
 
-def doing(action):
-    async def act():
-        action()
+class Database(Tables):
+    is_down = False
 
-    return act
+    def __init__(self):
+        super().__init__({"photos.key": [], "pages.body": []})
+        self.keys = self["photos.key"]
+        self.connections = 0
 
+    def connect(self):
+        self.connections += 1
+        if self.is_down:
+            raise SurveyError(Failure.UNREACHABLE, "the database is down", "start it")
+        return self
 
-def failing(**flags):
-    async def fail():
-        raise RowsUnknownError("the database is down", **flags)
-
-    return fail
-
-
-class MemoryRows:
-    """A `RowDatabase`. `before` maps a method's name to a coroutine function that is awaited first, and may raise."""
-
-    def __init__(self, declaration):
-        self.declaration = declaration
-        self.rows, self.locked, self.tombstones, self.deferred = set(), set(), set(), set()
-        self.due = []
-        """The values of the entries whose undo window is over."""
-        self.awaiting_approval = []
-        self.tables = "first"
-        self.is_partitioned = False
-        self.before = {}
-        self.calls = []
-
-    async def _begin(self, method, *arguments):
-        self.calls.append((method, *arguments))
-        await self.before.get(method, self.before.get("*", lambda: asyncio.sleep(0)))()
-
-    def count(self, method):
-        return sum(each[0] == method for each in self.calls)
-
-    def _answer(self, values, tables):
-        if tables != self.tables:
-            raise RowsUnknownError("the tables were created again")
-        if self.rows.intersection(values):
-            return Decision(Answer.HELD, Holding(columns=("photos.key",)))
-        if self.rows.intersection(each.replace(" ", "+") for each in values):
-            return Decision(Answer.HELD, Holding(columns=("photos.key",), is_inexact=True))
-        if self.locked.intersection(values):
-            return Decision(Answer.BUSY, Holding())
-        if self.is_partitioned and not self.tombstones.intersection(values):
-            return Decision(Answer.FREE, Holding(), may_have_lost_row=True)
-        return Decision(Answer.FREE, Holding())
-
-    async def identify_tables(self):
-        await self._begin("identify_tables")
-        return self.tables
-
-    async def look_up(self, values):
-        await self._begin("look_up", values)
-        return {each: self._answer([each], self.tables).holding for each in values}
-
-    async def look_ahead(self, within_ms):
-        return EndingValues(self.due, self.awaiting_approval)
-
-    async def sample(self, count):
-        await self._begin("sample")
-        return sorted(self.rows)[:count]
-
-    async def ask(self, files, tables, erased=()):
-        await self._begin("ask", files)
-        return [self._answer(each, tables) for each in files]
-
-    async def decide(self, files, tables, may_commit, recent, erased):
-        await self._begin("decide", files)
-        decisions = [self._answer(each, tables) for each in files]
-        for at, values in enumerate(files):
-            if decisions[at].may_have_lost_row and set(recent).intersection(values):
-                decisions[at] = Decision(Answer.BUSY, Holding(), may_have_lost_row=True)
-        if not may_commit():
-            raise RowsUnknownError("nothing was committed")
-        for values, decision in zip(files, decisions, strict=True):
-            if decision.answer is Answer.FREE:
-                self.tombstones.update(values)
-        return decisions
-
-    async def review(self):
-        await self._begin("review")
-        return Review(len(self.due), None)
-
-    async def take_due(self, count, tables):
-        await self._begin("take_due")
-        return [Drop(each, (1,)) for each in self.due if each not in self.deferred][:count]
-
-    async def defer(self, drops, wait_ms):
-        self.deferred.update(each.value for each in drops)
-
-    async def remove(self, drops):
-        await self._begin("remove")
-        removed = {each.value for each in drops}
-        self.due = [each for each in self.due if each not in removed]
+    def close(self):
+        pass
 
 
 class RowsHandler(ProbeHandler):
-    def __init__(self, *databases):
+    def __init__(self, *declarations, database=None):
         super().__init__()
-        self.declarations = [each.declaration for each in databases]
-        self.row_databases = {each.declaration.name: each for each in databases}
+        self.declarations = declarations
+        self._database = database or Database()
+
+    def describe_database(self):
+        return self._database.connect
+
+
+class ObjectStore(Store):
+    def close(self):
+        pass
 
 
 class Bucket(Handler):
-    """Has the targets of an `s3` handler, and notes what it deletes."""
+    """Has the targets of an `s3` handler, and notes what it deletes. It cannot tell which version an object has."""
 
     scheme: ClassVar[str] = "s3"
 
     def __init__(self, store="store", prefix=""):
-        self.store, self.prefix = store, prefix
+        self.store = store
+        self.prefix = prefix
+        self.objects = ObjectStore()
         self.deleted = []
 
     def list_temporary_roots(self):
@@ -158,6 +90,12 @@ class Bucket(Handler):
 
     def canonical_target(self, parameters):
         return parse_location(parameters, {"media": [self.prefix or "*"]}).target(self.store)
+
+    def describe_place(self, root, folder):
+        return lambda: self.objects
+
+    async def bring_back(self, parameters, handle, may_proceed):
+        return False
 
     async def clean(self, call):
         self.deleted.append(dict(call.parameters))
@@ -169,70 +107,95 @@ def register(name, handler, **settings):
 
 
 def register_files(root, name="file", **options):
-    settings = HandlerSettings(
-        name=name, kind="file", options={"roots": [str(root)], "directories": True, "trash": "0s", **options}
-    )
+    settings = HandlerSettings(name=name, kind="file", options={"roots": [str(root)], "directories": True, **options})
     return build_registry([settings], run_blocking=run_blocking).handlers[0]
 
 
-class Stage(Leader):
-    """Nothing runs in the background but the executor. It is also its own `Gateway`."""
+def declaring(place, database=None, handler="app", **options):
+    return register(handler, RowsHandler(declare(place, handler=handler, **options), database=database))
 
-    def __init__(self, handlers, driver, slots):
+
+class Stage(Leader):
+    """Nothing runs in the background but the executor. `after_job` is called between a job and the use of its result."""
+
+    def __init__(self, handlers, driver):
         super().__init__(HandlerRegistry(handlers), driver)
         self.errors = []
         self.leads = True
+        self.slept_ns = 0
+        self.after_job = lambda: None
         self.ledger.is_leading = lambda: self.leads
-        self.places = Places(self.registry, self.machine)
-        watches = Watches(self.places, self.ledger, self.registry)
-        self.draw_id = map("request-{}".format, itertools.count()).__next__
         self.references = NodeReferences(
-            watches,
             registry=self.registry,
             machine=self.machine,
             ledger=self.ledger,
-            gateway=self,
+            submit=lambda operation: self.ledger.propose([operation]),
             leads=lambda: self.leads,
             has_caught_up=lambda: True,
             run_blocking=run_blocking,
+            boottime_ns=lambda: self.slept_ns,
+            run_job=self._run_job,
         )
+        adjust = partial(replace, search_every_ms=0)
+        self.references.context = replace(self.references.context, adjust_policy=adjust)
         self.executor = CleanupExecutor(
             node_id="n1",
             ledger=self.ledger,
             registry=self.registry,
-            settings=ExecutorSettings(slots_max=slots, rest_ms=1),
+            settings=ExecutorSettings(rest_ms=1),
             monotonic_ns=loop_clock(),
             random=Random(1),
             on_fatal=self.errors.append,
-            watches=watches,
+            references=self.references,
         )
 
-    def entered_ms(self):
-        return self.machine.clock_ms
+    async def _run_job(self, job):
+        result = await run_blocking(partial(run_here, job))
+        self.after_job()
+        return result
 
-    async def submit(self, operations, *, timeout_s):
-        return self.ledger.apply(*operations)
+    @property
+    def problem(self):
+        return self.references.list_places()[0].problem
 
-    def visit(self, cleanup, *, has_hold=False):
-        """Protect a resource's file through a guest, with the lease "lease", or else with a hold."""
-        asked = AcquireLease(self.machine.clock_ms, "default", "", "lease", "guest", "reader", DAY_MS)
-        self.driver.one(replace(asked, cleanup=cleanup, only_protects=True))
-        if has_hold:
-            self.driver.one(self.driver.holding("guest"))
-            self.driver.release("lease")
+    def apply(self, operation):
+        """Apply an operator's operation, and tell the references as a node does."""
+        applied = self.driver.write(operation)
+        self.references.on_applied(applied)
+        self.ledger.changed()
+        return applied.outcomes[0]
 
     def orphan(self, file, *later, name=None):
         """Create a file, and lease and release it. `later` has further cleanups."""
-        file.parent.mkdir(parents=True, exist_ok=True)
-        if not file.exists():
-            file.touch()
-        self.use(("file", {"path": str(file)}), *later, resource=name or file.name)
+        self.use(("file", {"path": str(create(file))}), *later, resource=name or file.name)
         return file
+
+    def is_tracked(self, name):
+        return isinstance(self.find(str(name)), Resource)
+
+    async def record(self):
+        await self.references.follow_links()
+        await self.references.record_all()
+
+    async def survey(self):
+        for each in self.references.list_surveyors():
+            await each.survey(lambda: self.leads)
 
     async def clean(self, after_ms=GRACE_MS):
         """Let cluster time pass, and run the cleanups that are then due."""
         self.ledger.advance(after_ms)
         await self.executor.run_until_idle()
+
+    async def pass_window(self):
+        """Survey before and after an undo window, so that a file without a row is due, and is not yet deleted."""
+        await self.survey()
+        await self.clean(WINDOW_MS + SURVEY_EVERY_MS)
+        await self.survey()
+
+    async def settle(self):
+        """Let everything go that can."""
+        await self.pass_window()
+        await self.clean()
 
     async def replace_handler(self, name, handler):
         async def no_check():
@@ -244,15 +207,31 @@ class Stage(Leader):
         )
 
     def why_it_waits(self, name):
-        return self.machine.handler_answer(self.find(name)).because
+        return self.machine.handler_answer(self.find(str(name))).because
+
+
+def create(file):
+    file.parent.mkdir(parents=True, exist_ok=True)
+    if not file.exists():
+        file.touch()
+    return file
+
+
+async def upload(stage, rows, photos, *names):
+    """Create files with rows, have them surveyed, and return them. Without a name, the file has a long one."""
+    names = names or (uuid4().hex,)
+    rows.keys.extend(names)
+    files = [create(photos / each) for each in names]
+    await stage.survey()
+    return files
 
 
 @asynccontextmanager
-async def staged(*handlers, driver=None, slots=64, record=True):
-    stage = Stage(handlers, driver or MachineDriver().begin(cleanup=CleanupSettings()), slots)
+async def staged(*handlers, record=True):
+    stage = Stage(handlers, MachineDriver().begin(cleanup=CleanupSettings()))
     await stage.registry.start()
     if record:
-        await stage.references.catch_up()
+        await stage.record()
     stage.executor.started_leading(1)
     try:
         yield stage

@@ -1,21 +1,21 @@
 """Rows delay the erasure of their file, and never end it (I19, I20)."""
 
+import asyncio
+
 import pytest
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
-from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.machine.records.outcomes import Refused
-from tests.unit.cleanup.references.stage import RowsHandler, doing, failing
+from tests.support.waiting import eventually
+from tests.unit.cleanup.references.stage import RowsHandler, create, declare
 
 AGAIN_MS_MAX = 31_000
 
 
 def erase(stage, file):
     """Mark the resource that is named after the file, or else the untracked file."""
-    is_tracked = isinstance(stage.find(file.name), Resource)
-    cleanups = () if is_tracked else (stage.registry.resolve_cleanup("file", {"path": str(file)}),)
+    cleanups = () if stage.is_tracked(file.name) else (stage.registry.resolve_cleanup("file", {"path": str(file)}),)
     stage.driver.erase(file.name, *cleanups, is_by_path=True)
 
 
@@ -26,45 +26,35 @@ def cancel(stage, file):
 
 @pytest.fixture
 def file(photos):
-    photos.mkdir(parents=True)
-    (photos / "a").touch()
-    return photos / "a"
+    return create(photos / "a")
 
 
-@pytest.mark.parametrize("moment", ["ask", "decide"])
-async def test_i20_erasure_waits_for_a_row_and_asks_again_soon(stage, rows, file, moment):
-    rows.before[moment] = doing(lambda: rows.rows.add("photos/a"))
+async def test_i20_erasure_waits_for_a_row_and_asks_again_soon(stage, rows, file):
+    rows.keys.append("a")
     erase(stage, file)
     await stage.clean(1)
+    await stage.settle()
     waiting = stage.find("a")
     assert (file.exists(), waiting.failures, waiting.is_intact) == (True, 0, True)
     assert "in photos.key; the erasure goes on once you delete that row" in stage.why_it_waits("a")
-    assert is_wait_for_place(stage.why_it_waits("a"))
     await stage.clean(DAY_MS)
-    rows.before, rows.rows = {}, set()
-    await stage.clean(AGAIN_MS_MAX)
-    assert (file.exists(), rows.tombstones) == (False, {"photos/a"})
-    assert stage.references.list_places()[0].files_held == 0
-
-
-@pytest.mark.parametrize("moment", ["ask", "decide"])
-async def test_i20_answer_from_before_the_mark_does_not_forget_the_resource(stage, rows, file, moment):
-    def save_and_erase():
-        rows.before = {}
-        rows.rows.add("photos/a")
-        erase(stage, file)
-
-    rows.before[moment] = doing(save_and_erase)
-    stage.orphan(file)
-    await stage.clean()
-    assert (file.exists(), bool(stage.find("a").erasure_id)) == (True, True)
-    rows.rows.clear()
+    rows.keys.clear()
     await stage.clean(AGAIN_MS_MAX)
     assert not file.exists()
 
 
+async def test_erasure_waits_for_no_survey_no_mention_and_no_old_trigger(stage, rows, file):
+    rows["pages.body"].append(str(file))
+    rows.dropped = []
+    await stage.survey()
+    assert "triggers" in stage.problem
+    erase(stage, file)
+    await stage.clean(1)
+    assert not file.exists()
+
+
 async def test_erasure_waits_for_a_dead_database_and_asks_again_soon(stage, rows, file):
-    rows.before["ask"] = failing()
+    rows.is_down = True
     erase(stage, file)
     await stage.clean(DAY_MS)
     assert file.exists()
@@ -72,39 +62,35 @@ async def test_erasure_waits_for_a_dead_database_and_asks_again_soon(stage, rows
     assert stage.find("a").due_ms <= stage.machine.clock_ms + AGAIN_MS_MAX
 
 
-async def test_erasure_ends_the_wait_for_a_lost_partition(stage, rows, file):
-    rows.is_partitioned = True
-    stage.orphan(file)
-    await stage.clean()
-    assert "partition" in stage.why_it_waits("a")
+async def test_erasure_waits_while_except_covers_its_file(stage, photos, file):
+    await stage.replace_handler("app", RowsHandler(declare(photos, exceptions=("a",))))
     erase(stage, file)
     await stage.clean(1)
-    assert not file.exists()
+    assert "`except`" in stage.why_it_waits("a")
 
 
-async def test_absent_file_gets_a_tombstone(stage, rows, file):
-    file.unlink()
-    erase(stage, file)
+async def test_one_reading_serves_many_erasures(stage, rows, photos):
+    files = [create(photos / str(number)) for number in range(30)]
+    for each in files:
+        erase(stage, each)
     await stage.clean(1)
-    assert rows.tombstones == {"photos/a"}
-    assert stage.find("a").erasure_id
-    assert not isinstance(stage.find("a"), Resource)
+    assert not any(each.exists() for each in files)
+    assert rows.connections == 1
 
 
-async def test_handover_of_a_marked_file_waits_and_goes_on_after_a_cancellation(stage, rows, file):
-    rows.due.append("photos/a")
-    rows.locked.add("photos/a")
-    erase(stage, file)
-    await stage.references.catch_up()
-    assert rows.due == [*rows.deferred] == ["photos/a"]
-    cancel(stage, file)
-    rows.deferred.clear()
-    await stage.references.catch_up()
-    assert (stage.find(str(file)).state, rows.due) == (ResourceState.ORPHANED, [])
+@pytest.mark.parametrize("moment", ["after the erasure", "during the erasure"])
+async def test_i20_erased_file_does_not_come_back_from_the_trash(stage, rows, dropped, moment):
+    await stage.settle()
+    erase(stage, dropped)
+    if moment == "after the erasure":
+        await stage.clean(1)
+    rows.keys.append(dropped.name)
+    await stage.settle()
+    assert not dropped.exists()
 
 
 async def test_leased_folder_is_not_erased_and_the_advice_is_possible(stage, photos):
-    (photos / "album").mkdir(parents=True)
+    (photos / "album").mkdir()
     erase(stage, stage.orphan(photos / "album"))
     await stage.clean(1)
     assert (photos / "album").exists()
@@ -114,7 +100,7 @@ async def test_leased_folder_is_not_erased_and_the_advice_is_possible(stage, pho
 
 @pytest.mark.parametrize("is_tracked", [False, True])
 async def test_i19_file_of_a_row_stays_if_its_place_ends_under_the_mark(stage, rows, file, is_tracked):
-    rows.rows.add("photos/a")
+    rows.keys.append("a")
     erase(stage, stage.orphan(file) if is_tracked else file)
     await stage.clean(1)
     await stage.replace_handler("app", RowsHandler())
@@ -124,3 +110,21 @@ async def test_i19_file_of_a_row_stays_if_its_place_ends_under_the_mark(stage, r
     cancel(stage, file)
     await stage.clean(DAY_MS)
     assert file.exists()
+
+
+async def test_next_term_asks_about_what_the_last_one_had_taken(stage, file, monkeypatch):
+    asked = []
+
+    async def hang(targets):
+        asked.extend(targets)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(stage.references, "ask_rows", hang)
+    erase(stage, file)
+    stage.ledger.advance(1)
+    await eventually(lambda: asked)
+    await stage.executor.stop()
+    monkeypatch.undo()
+    stage.executor.started_leading(2)
+    await stage.clean()
+    assert not file.exists()

@@ -6,23 +6,21 @@ from msgspec.structs import replace
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.cleanup.references.checks import find_place_problems
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.machine.records.operations import RecordPlace
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.cluster.replication.applier import Applier
 from garbagetruck.cluster.store_comparison import Comparison
 from tests.support.integrity import restored, state_of
 from tests.unit.cleanup.references.stage import (
     Bucket,
-    MemoryRows,
     RowsHandler,
-    declare,
+    create,
+    declaring,
     register,
     register_files,
     staged,
+    upload,
 )
-
-
-def declaring(place, handler="app"):
-    return register(handler, RowsHandler(MemoryRows(declare(place, handler=handler))))
 
 
 def problems_of(*handlers):
@@ -30,14 +28,14 @@ def problems_of(*handlers):
 
 
 async def test_api_finds_a_place_by_its_targets(stage, rows, photos):
-    rows.rows.add("photos/a")
+    await upload(stage, rows, photos, "a")
     references, target = stage.references, f"file:{photos}"
     (facts,) = references.list_places()
     assert (facts.target, facts.namespace, facts.is_blocked) == (target, "default", False)
     assert [references.find_place_of(target + each) for each in ("/a", "", "-old/a")] == [facts, None, None]
     assert [references.find_place_within(f"file:{each}") for each in (photos.parent, photos / "a")] == [facts, None]
     found = await references.look_up([f"{target}/a", f"{target}/b", "file:/elsewhere"])
-    assert {key: each.is_held for key, each in found.items()} == {f"{target}/a": True, f"{target}/b": False}
+    assert {key: each.column for key, each in found.items()} == {f"{target}/a": "photos.key", f"{target}/b": ""}
     await stage.replace_handler("app", RowsHandler())
     with pytest.raises(RowsUnavailable, match="lacks the declaration"):
         await references.look_up([f"{target}/a"])
@@ -52,32 +50,39 @@ async def test_i16_place_that_arrives_in_a_snapshot_is_known(stage):
 
 
 async def test_i16_place_follows_a_moved_root(tmp_path, rows, photos):
-    async with staged(register_files(tmp_path), register("app", RowsHandler(rows)), record=False) as stage:
+    async with staged(register_files(tmp_path), declaring(photos, rows), record=False) as stage:
         stores = stage.registry.stores_by_handler["file"]
         moved = Comparison(tuple(replace(each, spelling=each.prefix and "file:/old") for each in stores))
         stage.registry.set_store_comparisons({"file": moved}, (), recorded=())
-        rows.rows.add("photos/held")
-        rows.due.append("photos/dropped")
-        held = stage.orphan(photos / "held")
-        (photos / "dropped").touch()
-        await stage.references.catch_up()
-        await stage.clean()
+        await stage.record()
+        held, dropped = await upload(stage, rows, photos, "held", "dropped")
+        stage.orphan(held)
+        rows.keys.remove("dropped")
+        await stage.settle()
         assert [each.target for each in stage.machine.recorded_places()] == ["file:/old/media/photos"]
-        assert [*photos.iterdir()] == [held]
+        assert (held.exists(), dropped.exists()) == (True, False)
 
 
-async def test_place_behind_a_link_is_guarded_before_the_link_is_followed(tmp_path):
-    (root := tmp_path / "root").mkdir()
-    (tmp_path / "link").symlink_to(root)
-    rows = MemoryRows(declare(tmp_path / "link/photos"))
-    rows.rows.add("photos/held")
-    async with staged(register_files(root), register("app", RowsHandler(rows)), record=False) as stage:
-        held, free = stage.orphan(root / "photos/held"), stage.orphan(root / "photos/free")
+async def test_place_behind_a_link_is_guarded_before_the_link_is_followed(tmp_path, rows):
+    held = create(tmp_path / "root/photos/held")
+    (tmp_path / "link").symlink_to(tmp_path / "root")
+    rows.keys.append("held")
+    async with staged(
+        register_files(tmp_path / "root"), declaring(tmp_path / "link/photos", rows), record=False
+    ) as stage:
+        stage.orphan(held)
         await stage.clean()
-        assert (held.exists(), free.exists()) == (True, True)
-        await stage.references.catch_up()
-        await stage.clean()
-        assert (held.exists(), free.exists()) == (True, False)
+        assert stage.is_tracked("held")
+        await stage.record()
+        await stage.settle()
+        assert (held.exists(), stage.is_tracked("held")) == (True, False)
+
+
+async def test_place_behind_a_changed_link_is_named_by_its_real_path(stage, photos):
+    stage.apply(RecordPlace("file:/earlier/photos", "app", "photos", f"{photos}/"))
+    declared, earlier = stage.references.list_places()
+    assert "also recorded for /earlier/photos/;" in declared.problem
+    assert f"this node has the declaration for {photos}/, and no longer for /earlier/photos/;" in earlier.problem
 
 
 async def test_place_behind_a_link_within_its_root_guards_the_real_folder(tmp_path):
@@ -145,5 +150,7 @@ def test_place_in_a_folder_is_checked(tmp_path, place, problem):
 
 
 def test_declarations_of_two_handlers_cannot_overlap():
-    found = problems_of(register("s3", Bucket()), declaring("s3://media/a"), declaring("s3://media/a/b", "shop"))
+    found = problems_of(
+        register("s3", Bucket()), declaring("s3://media/a"), declaring("s3://media/a/b", handler="shop")
+    )
     assert found.startswith("handlers.shop.references.photos.place: s3://media/a/b/ overlaps s3://media/a/")

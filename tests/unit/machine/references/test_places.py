@@ -87,10 +87,21 @@ def test_recording_again_changes_only_the_location(log):
 
 
 @pytest.mark.parametrize("field", ["handler", "name"])
-def test_another_declaration_cannot_take_a_recorded_place(log, field):
-    before = place(log)
-    refused(log.one(replace(RECORD, **{field: "other"})), Reason.STORES_DIFFER)
-    assert place(log) == before
+def test_place_lasts_until_its_last_declaration_ends(log, field):
+    other = replace(RECORD, **{field: "other"})
+    accepted(log.one(other), Acknowledged)
+    assert place(log).declarations == (("app", "photos"), (other.handler, other.name))
+    acquire(log)
+    ending = replace(log.ending_place(), handler="app", name="photos")
+    assert [log.one(ending), log.one(ending)] == [PlaceEnded(0)] * 2
+    assert place(log).declarations == ((other.handler, other.name),)
+    assert log.one(replace(ending, handler=other.handler, name=other.name)) == PlaceEnded(1)
+    assert log.machine.recorded_places() == ()
+
+
+def test_the_declarations_of_a_place_are_limited(log, monkeypatch):
+    monkeypatch.setattr(places, "DECLARATIONS_MAX", 1)
+    refused(log.one(replace(RECORD, name="other")), Reason.QUOTA_EXCEEDED)
 
 
 @pytest.mark.parametrize(
