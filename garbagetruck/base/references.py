@@ -136,7 +136,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @lru_cache(maxsize=SUMMARIES_CACHED_MAX)
-def read_summary(stored: bytes) -> Summary | None:
+def read_summary(stored: str) -> Summary | None:
     return msgspec.json.decode(stored, type=Summary) if stored else None
 
 

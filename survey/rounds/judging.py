@@ -70,6 +70,7 @@ class Judging:
         self._lasting = sources.select_lasting(earlier.header)
         self._seen = seen
         self._starts_again = starts_again
+        self._previous_ms = order.previous.began_ms if order.previous else -1
         self._kept = set(order.kept)
         self._newest_named = _FIRST_ORDER
         self._named = 0
@@ -170,7 +171,8 @@ class Judging:
         if entry.standing == Standing.MENTIONED:
             return entry
         may_be_restored = entry.is_handed_over and not self._has_cleanup(file.path)
-        if self._starts_again or may_be_restored or not entry.missed_ms or self._has_just_ended(file.path):
+        was_just_leased = file.path in self._order.ended and self._order.ended[file.path] >= self._previous_ms
+        if self._starts_again or may_be_restored or was_just_leased or not entry.missed_ms:
             entry = entry._replace(missed_ms=self._seen.at_ms, searches=0)
         return entry._replace(standing=Standing.WAITING, is_handed_over=False)
 
@@ -197,13 +199,9 @@ class Judging:
         if number in self._seen.dropped:
             source, claim = self._seen.dropped[number]
             return entry._replace(source=source, claim=claim)
-        if path in self._order.ended and (is_new or self._has_just_ended(path)):
+        if path in self._order.ended and (is_new or self._order.ended[path] > self._previous_ms):
             return entry._replace(source=LEASE)
         return entry
-
-    def _has_just_ended(self, path: str) -> bool:
-        previous = self._order.previous
-        return self._order.ended.get(path, -1) > (previous.began_ms if previous else -1)
 
     def _find_need(self, number: int, path: str, entry: Entry) -> Standing | None:
         """Return why a file that no row names stays, whatever a search would find."""

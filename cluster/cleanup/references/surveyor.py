@@ -194,7 +194,7 @@ class Surveyor:
     async def _take_round(self, is_current: Callable[[], bool]) -> _Last:
         target = self.plan.target
         if not self._machine.survey_key():
-            await self._propose(SetSurveyKey(secrets.token_bytes(KEY_BYTES)))
+            await self._propose(SetSurveyKey(secrets.token_hex(KEY_BYTES)))
         began_ms = self._ledger.clock_ms()
         began_ns = time.monotonic_ns()
         tracked = await find_tracked(target, self._machine, self._ledger)
@@ -208,7 +208,7 @@ class Surveyor:
         if not is_current():
             raise JobError("the leader or its handlers have just changed")
         summary = report.summary
-        stored = msgspec.json.encode(summary)
+        stored = msgspec.json.encode(summary).decode()
         handler = self.plan.site.handler
         await self._propose(NoteSurvey(target, handler, order.serial, report.serial, summary.missing, stored))
         files = sum(each.files for each in summary.amounts.values())

@@ -640,9 +640,9 @@ class OrphanDropped(Entry, frozen=True):
 
 
 class SetSurveyKey(Entry, frozen=True):
-    """Set the secret of the cluster's surveys, unless there is one."""
+    """Set the secret of the cluster's surveys, unless there is one. It is hexadecimal."""
 
-    key: bytes
+    key: str
 
 
 class NoteSurvey(Entry, frozen=True):
@@ -654,7 +654,7 @@ class NoteSurvey(Entry, frozen=True):
     previous_serial: str
     serial: str
     missing: int
-    summary: bytes
+    summary: str
 
 
 class NoteRival(Entry, frozen=True):

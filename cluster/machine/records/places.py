@@ -34,7 +34,7 @@ class SurveyKey(Record, frozen=True):
     """The secret under which surveys hash what they remember. It is a single row. Added in feature level 14."""
 
     id: int
-    key: bytes
+    key: str
 
 
 class SurveyedPlace(Record, frozen=True):
@@ -45,7 +45,7 @@ class SurveyedPlace(Record, frozen=True):
     target: str
     serial: str = ""
     """The serial of the record that the last complete survey has left in the place."""
-    summary: bytes = b""
+    summary: str = ""
     """What that survey has found, as `base.references.Summary`. The machine does not read it."""
     approved_ms: int = -1
     """The end of the latest survey whose findings an operator has approved."""

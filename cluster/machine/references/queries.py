@@ -30,4 +30,4 @@ class PlaceQueries(StateReader):
 
     def survey_key(self) -> bytes:
         """Return the secret of the cluster's surveys. It is empty until a leader has drawn it."""
-        return next((each.key for each in self._state.survey_keys.rows.values()), b"")
+        return next((bytes.fromhex(each.key) for each in self._state.survey_keys.rows.values()), b"")

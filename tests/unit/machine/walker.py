@@ -361,12 +361,12 @@ class Walker:
         return OrphanDropped(self.rng.choice(SPACES), name, CleanupSpec("file", (("path", target),), f"file:/{target}"))
 
     def set_survey_key(self) -> Operation:
-        return SetSurveyKey(self.draw("key").encode())
+        return SetSurveyKey(self.rng.choice(("aa", "bb")))
 
     def note_survey(self) -> Operation:
         target = self.rng.choice(PLACES)
         previous = self.rng.choice(("", self.replicas.leader.surveys_of(target).serial))
-        return NoteSurvey(target, "file", previous, self.draw("serial"), self.rng.randrange(3), b"{}")
+        return NoteSurvey(target, "file", previous, self.draw("serial"), self.rng.randrange(3), "{}")
 
     def note_rival(self) -> Operation:
         return NoteRival(self.rng.choice(PLACES), self.rng.choice(RIVALS))

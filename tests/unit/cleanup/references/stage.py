@@ -125,6 +125,7 @@ class Stage(Leader):
         self.slept_ns = 0
         self.after_job = lambda: None
         self.ledger.is_leading = lambda: self.leads
+        self.ledger.is_paused = lambda _: self.machine.cleanups_paused
         self.references = NodeReferences(
             registry=self.registry,
             machine=self.machine,

@@ -42,7 +42,7 @@ def log():
 
 
 def noting(previous, serial, missing=0):
-    return NoteSurvey(PLACE, "file", previous, serial, missing, serial.encode())
+    return NoteSurvey(PLACE, "file", previous, serial, missing, serial)
 
 
 def known(log):
@@ -54,16 +54,16 @@ def withdrawing(log):
 
 
 def test_the_first_key_stays(log):
-    log.one(SetSurveyKey(b"first"))
-    log.one(SetSurveyKey(b"second"))
-    assert log.machine.survey_key() == b"first"
+    log.one(SetSurveyKey("aa"))
+    log.one(SetSurveyKey("bb"))
+    assert log.machine.survey_key() == b"\xaa"
 
 
 def test_survey_counts_only_if_it_goes_on_from_the_last_one(log):
     accepted(log.one(noting("", "a")), Acknowledged)
     refused(log.one(noting("", "b")), Reason.STORES_DIFFER)
     accepted(log.one(noting("a", "c")), Acknowledged)
-    assert (known(log).serial, known(log).summary) == ("c", b"c")
+    assert (known(log).serial, known(log).summary) == ("c", "c")
 
 
 def test_i16_survey_has_the_store_of_its_place_recorded(log):
@@ -104,11 +104,11 @@ def test_surveys_end_with_their_place(log):
 
 
 def test_restore_keeps_the_key_and_the_serial(log):
-    log.one(SetSurveyKey(b"first"))
+    log.one(SetSurveyKey("aa"))
     log.one(noting("", "a"))
     restore(log)
     machine = log.machine
-    assert (machine.survey_key(), machine.surveys_of(PLACE).serial) == (b"first", "a")
+    assert (machine.survey_key(), machine.surveys_of(PLACE).serial) == (b"\xaa", "a")
 
 
 def test_withdrawn_orphan_is_forgotten_and_not_kept(log):
