@@ -70,6 +70,7 @@ class Judging:
         self._lasting = sources.select_lasting(earlier.header)
         self._seen = seen
         self._starts_again = starts_again
+        self._is_record_in_doubt = earlier.header.serial != order.serial
         self._previous_ms = order.previous.began_ms if order.previous else -1
         self._kept = set(order.kept)
         self._newest_named = _FIRST_ORDER
@@ -158,6 +159,8 @@ class Judging:
     def _judge_listed(self, number: int, file: File) -> Entry:
         earlier = self._earlier.find(self._seen.keys[number])
         entry = self._carry_over(number, file, earlier)
+        if self._is_record_in_doubt and (file.path in self._order.orphans or file.path in self._order.ended):
+            entry = entry._replace(due=entry.due or MAY_HAVE_BEEN_DUE)  # the last survey's deletions still run
         if naming := self.find_naming(number):
             source, evidence = naming
             self._named += 1

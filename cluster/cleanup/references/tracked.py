@@ -10,12 +10,12 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Cause, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.references.place_relations import is_within, overlaps
 
-Life = tuple[int, int]
-"""A resource's generation, and when its last lease ended. A ruling holds only while both stay the same."""
+Life = tuple[int, int, str]
+"""A resource's generation, when its last lease ended, and whose that was. A ruling holds only while they stay the same."""
 
 
 def get_life(resource: Resource) -> Life:
-    return resource.generation, resource.orphaned_ms
+    return resource.generation, resource.orphaned_ms, resource.last_holder
 
 
 def is_made_by_survey(resource: Resource) -> bool:

@@ -350,6 +350,18 @@ def test_after_a_lost_record_a_file_comes_back_with_an_approval():
     assert LONG in leader.left
 
 
+def test_file_that_goes_while_a_survey_meets_a_lost_record_comes_back_with_an_approval():
+    leader = drop(LONG)
+    leader.store.record = None
+    leader.survey(orphans={LONG})
+    leader.store.trash.append(leader.store.files.pop(LONG))
+    leader.keys.append(LONG)
+    leader.survey()
+    leader.approve()
+    leader.survey()
+    assert LONG in leader.left
+
+
 @pytest.mark.parametrize("folder", ["", "up", ".."])
 def test_other_founding_changes_nothing_until_it_has_overruled(folder):
     production = drop()

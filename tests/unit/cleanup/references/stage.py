@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import ClassVar
@@ -137,8 +136,6 @@ class Stage(Leader):
             boottime_ns=lambda: self.slept_ns,
             run_job=self._run_job,
         )
-        adjust = partial(replace, search_every_ms=0)
-        self.references.context = replace(self.references.context, adjust_policy=adjust)
         self.executor = CleanupExecutor(
             node_id="n1",
             ledger=self.ledger,

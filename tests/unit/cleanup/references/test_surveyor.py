@@ -34,14 +34,20 @@ async def test_i19_file_goes_after_its_window_and_its_grace_and_comes_back_with_
     assert (facts.files_handed_over, facts.files_brought_back) == (1, 1)
 
 
-@pytest.mark.parametrize("column", ["photos.key", "pages.body"])
-async def test_survey_that_finds_the_file_needed_withdraws_its_orphan(stage, rows, dropped, column):
+async def test_survey_that_finds_a_row_withdraws_the_orphan(stage, rows, dropped):
     await stage.pass_window()
-    rows[column].append(dropped.name)
+    rows.keys.append(dropped.name)
     await stage.survey()
-    assert not stage.is_tracked(dropped)
+    assert (dropped.exists(), stage.is_tracked(dropped)) == (True, False)
+
+
+async def test_orphan_that_has_waited_is_searched_for_again(stage, rows, dropped):
+    await stage.pass_window()
+    await stage.clean(SURVEY_EVERY_MS)
+    rows["pages.body"].append(dropped.name)
+    await stage.survey()
     await stage.clean()
-    assert dropped.exists()
+    assert (dropped.exists(), stage.is_tracked(dropped)) == (True, False)
 
 
 async def test_file_that_is_replaced_after_the_last_survey_stays(stage, dropped):
