@@ -159,7 +159,7 @@ class Judging:
     def _judge_listed(self, number: int, file: File) -> Entry:
         earlier = self._earlier.find(self._seen.keys[number])
         entry = self._carry_over(number, file, earlier)
-        if self._is_record_in_doubt and (file.path in self._order.orphans or file.path in self._order.ended):
+        if self._is_record_in_doubt and self._has_cleanup(file.path):
             entry = entry._replace(due=entry.due or MAY_HAVE_BEEN_DUE)  # the last survey's deletions still run
         if naming := self.find_naming(number):
             source, evidence = naming
