@@ -14,7 +14,7 @@ password_file = "/nowhere/password"
 [handlers.app.references.photos]
 place = "s3://media/photos/"
 columns = ["photos.key", "file.key", "api_token.key"]
-pending = { file = "state = 'pending'" }
+pending = { file = "state = 'pending'" }  # as version 0.8 took it
 
 [handlers.s3]
 secret_access_key = { file = "/nowhere/secret" }
@@ -35,10 +35,14 @@ def print_sql(tmp_path, monkeypatch):
     return run
 
 
+def list_statements(printed):
+    return [each for each in printed.stdout.splitlines() if not each.startswith("--")]
+
+
 def test_file_of_handlers_and_configurations_give_the_same_sql(print_sql, tmp_path):
     printed = print_sql(HANDLERS, "app")
     assert (printed.exit_code, printed.stderr) == (0, "")
-    assert 'GRANT USAGE ON SCHEMA garbagetruck TO "Cleaner"' in printed.stdout
+    assert list_statements(printed) == ['GRANT pg_read_all_data TO "Cleaner";']
     assert "hush" not in printed.stdout
     assert print_sql(f'[node]\nid = "n1"\n{HANDLERS}', "app").stdout == printed.stdout
     (tmp_path / "more.toml").write_text(HANDLERS)
@@ -54,6 +58,26 @@ def test_role_in_the_address_gets_the_rights(print_sql, monkeypatch):
     assert 'TO "sweeper"' in print_sql(HANDLERS, "app").stdout
 
 
+@pytest.mark.parametrize(
+    ("dsn", "statements"),
+    [
+        ("postgresql://a%22%3B@localhost/app", ['GRANT pg_read_all_data TO "a"";";']),
+        ("mariadb://a%60:hush@localhost/my%20app", ["GRANT SELECT ON `my app`.* TO `a```@`%`;"]),
+        ("sqlite:/srv/app.db", []),
+    ],
+)
+def test_each_kind_of_database_has_its_grant(print_sql, monkeypatch, dsn, statements):
+    monkeypatch.setenv("APP_DSN", dsn)
+    printed = print_sql(HANDLERS, "app")
+    assert (printed.exit_code, list_statements(printed)) == (0, statements)
+
+
+def test_removal_needs_no_declaration_and_leaves_statements_their_right(print_sql):
+    assert "REVOKE DELETE" in print_sql(HANDLERS, "orders", "--remove").stdout
+    printed = print_sql(HANDLERS + "statements.row.steps = []", "orders", "--remove").stdout
+    assert ("DROP SCHEMA" in printed, "REVOKE" in printed) == (True, False)
+
+
 def test_only_the_removal_needs_no_address(print_sql, monkeypatch):
     monkeypatch.delenv("APP_DSN")
     assert "DROP SCHEMA garbagetruck" in print_sql(HANDLERS, "app", "--remove").stdout
@@ -66,7 +90,7 @@ def test_only_the_removal_needs_no_address(print_sql, monkeypatch):
         (HANDLERS, "ap", "its handlers are: app, s3, orders"),
         (HANDLERS, "s3", "name a handler of the kind sql"),
         (HANDLERS, "orders", "declares nothing"),
-        (HANDLERS.replace("columns", "colums"), "app", "handlers.app.references.photos: "),
+        (HANDLERS.replace('{ env = "APP_DSN" }', '"postgresql://localhost/app"'), "app", "names no user"),
         (HANDLERS.replace("dsn =", "dns ="), "app", "`dsn`"),
         ("handlers = 1", "app", "handlers"),
         ("[", "app", "given.toml"),

@@ -47,6 +47,7 @@ dsn = { env = "DSN" }
 steps = [{ sql = "DELETE FROM rows" }]
 """
 OBSERVED = SQL + 'observe = "SELECT id FROM rows"\n'
+DECLARING = '[handlers.sql]\ndsn = { env = "DSN" }\nreferences.media = { place = "/srv/m", columns = ["t.c"] }\n'
 
 
 def list_warnings(folder, text, environment=ENVIRONMENT, flags=None, running=None):
@@ -143,6 +144,7 @@ WITHOUT_EFFECT = [
     (S3 + 'fence = "none"\nendpoint_url = "https://[::1]"\npath_style = false', "handlers.s3.path_style", "IP address"),
     (OBSERVED + 'unless_every = "1m"', "handlers.sql.statements.row.unless_every", "no `unless`"),
     (OBSERVED + "unfenced = true", "handlers.sql.statements.row.unfenced", "fences"),
+    (DECLARING + 'lock_timeout = "1s"', "handlers.sql.lock_timeout", "no statements"),
 ]
 
 

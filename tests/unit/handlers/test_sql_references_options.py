@@ -1,22 +1,31 @@
-"""The options of `[handlers.NAME.references.NAME]`."""
+"""The options of `[handlers.NAME.references.NAME]`, and the address and the stores of a handler that has them."""
+
+import sys
 
 import pytest
+from msgspec.structs import replace
 
-from garbagetruck.base.references import Column, Declaration
+from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
-from garbagetruck.cluster.handlers.sql.references.migration import format_migration
 from garbagetruck.cluster.machine.records import HandlerStores, StoreRecord
 from garbagetruck.cluster.store_comparison import compare_with_record, find_voter_disagreement, name_edit
 
 PHOTOS = {"place": "s3://media/photos/", "columns": ["photos.key"]}
 
 
+DSN = "postgresql://cleaner@localhost/app"
+STATEMENTS = {"row": {"steps": [{"sql": "DELETE FROM photos"}], "unfenced": True}}
+
+
+def handler_with(**options):
+    return make_sql_handler_factory(run_directly)({"dsn": DSN, "references": {"photos": PHOTOS}} | options, "app")
+
+
 def handler_of(**references):
-    options = {"dsn": "postgresql://cleaner@localhost/app", "references": references}
-    return make_sql_handler_factory(run_directly)(options, "app")
+    return handler_with(references=references)
 
 
 def declared(**options):
@@ -25,41 +34,32 @@ def declared(**options):
 
 
 def stores_of(**options):
-    stores = handler_of(photos=PHOTOS | options).list_stores()
+    return records_of(handler_of(photos=PHOTOS | options))
+
+
+def records_of(handler):
     return tuple(
         StoreRecord(name=each.name, place=each.place, prefix=each.prefix, spelling=each.prefix, options=each.options)
-        for each in stores
+        for each in handler.list_stores()
     )
+
+
+def compare(recorded, stores):
+    return compare_with_record("app", {"app": stores}, {"app": HandlerStores("app", recorded)})
 
 
 def test_defaults():
-    columns = (Column("", "photos", "key"),)
-    assert declared() == Declaration(
-        handler="app", name="photos", place="s3://media/photos/", columns=columns, prefix="photos/"
-    )
-
-
-@pytest.mark.parametrize(
-    ("options", "prefix"),
-    [
-        ({"place": "s3://media"}, ""),
-        ({"place": "/srv/media/photos"}, "/srv/media/photos/"),
-        ({"place": "/srv/media/photos", "prefix": "photos"}, "photos/"),
-        ({"place": "/srv/media/photos", "prefix": "/media/photos/"}, "/media/photos/"),
-        ({"prefix": "s3://media/photos/"}, "s3://media/photos/"),
-        ({"prefix": ""}, ""),
-    ],
-)
-def test_prefix_is_a_tail_of_the_place(options, prefix):
-    declaration = declared(**options)
-    assert declaration.prefix == prefix
-    assert declaration.place.endswith("/")
+    assert declared() == Declaration(handler="app", name="photos", place="s3://media/photos/", columns=("photos.key",))
 
 
 def test_names_keep_their_case_and_may_be_quoted():
-    declaration = declared(columns=["Photo.imageKey", 'shop."a.""b"."my key"'], pending={'shop."a.""b"': "x"})
-    assert declaration.columns == (Column("", "Photo", "imageKey"), Column("shop", 'a."b', "my key"))
-    assert declaration.pending == {declaration.columns[1].qualified_table: "x"}
+    declaration = declared(columns=["Photo.imageKey", 'shop."a.""b"."my key"', '"t"."c"'])
+    assert declaration.columns == ("Photo.imageKey", 'shop."a.""b"."my key"', "t.c")
+
+
+def test_query_may_replace_the_columns_and_the_whole_place_needs_no_list():
+    declaration = declared(columns=[], query="SELECT key FROM photos", unnamed="*")
+    assert (declaration.columns, declaration.unnamed) == ((), ("*",))
 
 
 @pytest.mark.parametrize(
@@ -71,21 +71,26 @@ def test_names_keep_their_case_and_may_be_quoted():
         ({"place": "s3://media//photos/"}, "place: has a control"),
         ({"place": "s3://*/photos/"}, "place: does not begin"),
         ({"place": 7}, "place: Expected `str`"),
-        ({"prefix": "avatars/"}, "prefix: is not a tail"),
-        ({"prefix": "hotos/"}, "prefix: is not a tail"),
-        ({"prefix": "/"}, "prefix: is not a tail"),
-        ({"columns": []}, "columns: has 0"),
+        ({"prefix": "photos/"}, "prefix: is no longer an option; remove it"),
+        ({"prefix": ""}, "`garbagetruck handler accept app`"),
+        ({"pending": {"photos": "true"}}, "still pending, and put the drafts' folder into `unnamed`"),
+        ({"columns": []}, "columns: is missing"),
+        ({"columns": "photos.key"}, "columns: Expected `array`"),
         ({"columns": ["key"]}, "not a column of a table"),
         ({"columns": ["a.b.c.d"]}, "not a column of a table"),
-        ({"columns": ["photos..key"]}, "not a name"),
+        ({"columns": ["photos..key"]}, "not a column of a table"),
+        ({"columns": ["my photos.key"]}, "double quotes"),
+        ({"columns": ["photos.\0"]}, "NUL"),
         ({"columns": ["photos.key", '"photos".key']}, "twice"),
-        ({"columns": ["photos." + "ü" * 32]}, "longer than 63 bytes"),
-        ({"pending": {"avatars": "true"}}, "pending: names the table avatars"),
-        ({"pending": {"photos": " "}}, "pending.photos: is empty"),
-        ({"pending": {"photos": "a) OR (true"}}, "parentheses"),
-        ({"pending": {"photos": "a; DELETE FROM photos"}}, "more than one statement"),
-        ({"pending": {"photos": "state = 'x"}}, "never closed"),
-        ({"pending": {"photos": "id = :id"}}, "no parameters"),
+        ({"query": " "}, "query: is blank"),
+        ({"ignore": [""]}, "ignore: has an empty entry"),
+        ({"ignore": ["log"] * 10_001}, "ignore: has 10001"),
+        ({"unnamed": [""]}, "not a folder in the place"),
+        ({"unnamed": ["/srv/media/uploads/"]}, "not a folder in the place"),
+        ({"unnamed": ["s3://media/photos/a/"]}, "not a folder in the place"),
+        ({"unnamed": ["../other/"]}, "not a folder in the place"),
+        ({"unnamed": ["uploads/*"]}, "not a folder in the place"),
+        ({"irreversible": "no"}, "irreversible: Expected `bool`"),
         ({"except": [""]}, "covers the whole place"),
         ({"except": ["photos/"]}, "covers the whole place"),
         ({"except": ["defaults/*"]}, "not a plain prefix"),
@@ -107,9 +112,8 @@ def test_places_do_not_overlap():
     assert handler_of(photos=PHOTOS, small={"place": "s3://media/photos2", "columns": ["photos.small"]}).declarations
 
 
-def test_column_belongs_to_one_place():
-    with pytest.raises(HandlerSettingsError, match=r"videos\.columns: has photos\.key"):
-        handler_of(photos=PHOTOS, videos=PHOTOS | {"place": "s3://media/videos/"})
+def test_column_may_name_the_files_of_two_places():
+    assert len(handler_of(photos=PHOTOS, videos=PHOTOS | {"place": "s3://media/videos/"}).declarations) == 2
 
 
 def test_handler_without_statements_takes_no_cleanup():
@@ -118,7 +122,15 @@ def test_handler_without_statements_takes_no_cleanup():
 
 
 @pytest.mark.parametrize(
-    "edit", [{"prefix": ""}, {"columns": ["a.key"]}, {"pending": {"photos": "true"}}, {"except": ["defaults/"]}]
+    "edit",
+    [
+        {"columns": ["a.key"]},
+        {"query": "SELECT 1"},
+        {"ignore": ["log"]},
+        {"unnamed": ["*"]},
+        {"irreversible": True},
+        {"except": ["defaults/"]},
+    ],
 )
 def test_edit_must_be_accepted(edit):
     records = {"app": HandlerStores("app", stores_of())}
@@ -132,18 +144,17 @@ LIMITS = [{"undo_window": "1s"}, {"rows_max": 5}, {"namespace": "media"}]
 
 
 @pytest.mark.parametrize("edit", LIMITS)
-def test_i19_changed_limit_must_be_accepted_and_needs_no_migration(edit):
+def test_i19_changed_limit_must_be_accepted(edit):
     records = {"app": HandlerStores("app", stores_of())}
     problem = compare_with_record("app", {"app": stores_of(**edit)}, records).problem
     assert ("`undo_window`, `rows_max` or `namespace`" in problem, "`columns`" in problem) == (True, False)
     assert name_edit(stores_of(), stores_of(**edit)) == "declaration"
-    assert format_migration([declared(**edit)], "cleaner") == format_migration([declared()], "cleaner")
 
 
 def test_edit_does_not_hide_a_changed_limit():
     records = {"app": HandlerStores("app", stores_of())}
-    problem = compare_with_record("app", {"app": stores_of(prefix="", undo_window="1s")}, records).problem
-    assert ("`prefix`" in problem, "`undo_window`" in problem) == (True, True)
+    problem = compare_with_record("app", {"app": stores_of(ignore=["log"], undo_window="1s")}, records).problem
+    assert ("`ignore`" in problem, "`undo_window`" in problem) == (True, True)
 
 
 @pytest.mark.parametrize("edit", [*LIMITS, {"columns": ["a.key"]}])
@@ -156,4 +167,76 @@ def test_i19_no_node_goes_by_a_new_declaration_that_a_voter_has_otherwise(edit, 
 
 def test_spellings_change_freely():
     assert stores_of(place="s3://other/photos/", undo_window="168h", namespace="default") == stores_of()
-    assert stores_of(pending={"photos": "a=1 -- why"}) == stores_of(pending={"photos": "a = 1"})
+    assert stores_of(unnamed=["b", "a/"], ignore=["y", "x"]) == stores_of(unnamed=["a", "b/"], ignore=["x", "y"])
+
+
+def test_i16_stores_are_those_that_version_0_8_has_recorded():
+    photos = PHOTOS | {"columns": ["public.avatars.key", '"my photos".Key'], "except": ["defaults/"], "rows_max": 5}
+    references = {"photos": photos, "notes": {"place": "/srv/notes", "columns": ["notes.path"]}}
+    stores = handler_with(dsn=f"{DSN}?search_path=shop", references=references).list_stores()
+    assert (stores[0].place, stores[0].prefix) == ("localhost:5432/app (shop)", "sql:/app")
+    assert {each.name: each.options for each in stores} == {
+        "": "{}",
+        "references.notes": '{"columns": [["", "notes", "path"]], "prefix": "/srv/notes/"}',
+        "references.notes/limits": '{"namespace": "default", "undo_window_ms": 604800000}',
+        "references.photos": '{"columns": [["", "my photos", "Key"], ["public", "avatars", "key"]],'
+        ' "exceptions": ["defaults/"], "prefix": "photos/"}',
+        "references.photos/limits": '{"namespace": "default", "rows_max": 5, "undo_window_ms": 604800000}',
+    }
+
+
+@pytest.mark.parametrize("statements", [{}, STATEMENTS])
+def test_i16_only_statements_need_the_recorded_id(statements):
+    stores = records_of(handler_with(statements=statements))
+    recorded = (replace(stores[0], id="7/16384"), *stores[1:])
+    assert ("its id is missing" in compare(recorded, stores).problem) == bool(statements)
+
+
+@pytest.mark.parametrize(
+    ("dsn", "alike", "other"),
+    [
+        (DSN, "postgresql+psycopg://other:hush@localhost:5432/app?sslmode=require", f"{DSN}2"),
+        (
+            "mysql://u@localhost/app",
+            "mariadb://v:hush@localhost:3306/app?ssl-mode=REQUIRED",
+            "mysql://u@localhost:1/app",
+        ),
+        ("mysql://u@localhost/app?socket=/a", "mysql2://u@%2Fa/app?pool=5", "mysql://u@localhost/app2?socket=/a"),
+        ("sqlite:////srv/app.db", "sqlite3:///srv/app.db?timeout=5", "sqlite:/srv/other.db"),
+    ],
+)
+def test_i16_another_database_must_be_accepted(dsn, alike, other):
+    recorded = records_of(handler_with(dsn=dsn))
+    assert records_of(handler_with(dsn=alike)) == recorded
+    assert "its store has changed" in compare(recorded, records_of(handler_with(dsn=other))).problem
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"dsn": "sqlite:app.db"}, "four slashes"),
+        ({"dsn": "sqlite:///app.db"}, "four slashes"),
+        ({"dsn": "sqlite://u:hush@host/app.db"}, "four slashes"),
+        ({"dsn": "sqlite::memory:"}, "four slashes"),
+        ({"dsn": "sqlite:/app.db", "password_file": "/p"}, "SQLite has no password"),
+        ({"dsn": "sqlite:/app.db", "statements": STATEMENTS}, "can only have `references`"),
+        ({"dsn": "mysql://u:hush@localhost/app", "statements": STATEMENTS}, "can only have `references`"),
+        ({"dsn": "mysql://u:hush@localhost/app", "password_file": "/p"}, "has a password, too"),
+        ({"dsn": "mysql://u:hush@db.invalid/app"}, "ssl-mode"),
+        ({"dsn": "oracle://u:hush@localhost/app"}, "MariaDB or SQLite"),
+    ],
+)
+def test_bad_address_gets_a_remedy_without_its_password(options, error):
+    with pytest.raises(HandlerSettingsError, match=error) as caught:
+        handler_with(**options)
+    assert "hush" not in str(caught.value)
+
+
+def test_each_kind_of_database_needs_only_its_own_driver(monkeypatch):
+    monkeypatch.setitem(sys.modules, "asyncpg", None)
+    assert handler_with(dsn="mysql://u@localhost/app").declarations
+    monkeypatch.setitem(sys.modules, "pymysql", None)
+    assert handler_with(dsn="sqlite:/app.db").declarations
+    for dsn, extra in {DSN: "postgres", "mysql://u@localhost/app": "mysql"}.items():
+        with pytest.raises(HandlerSettingsError, match=rf"\[{extra}\]"):
+            handler_with(dsn=dsn)
