@@ -386,7 +386,8 @@ def preview(
     coming = f"{cleaned} cleaned within {format_duration(within)}, {held.total()} held back"
     prefix = "Of the rows shown: " if more else ""
     suffix = f" ({causes})" if causes else ""
-    print_note("; ".join([f"{prefix}{coming}{suffix}", *_describe_questions(starting)]))
+    if rows or not any(each.files for each in places.values()):  # "0 cleaned" would contradict the next lines
+        print_note("; ".join([f"{prefix}{coming}{suffix}", *_describe_questions(starting)]))
     for each in places.values():
         print_note(f"In {printable(each.place)}, {printable(each.description)}.")
         for example in () if invocation.output.is_structured else each.examples[:NAMES_SHOWN_MAX]:

@@ -8,10 +8,9 @@ from contextlib import suppress
 from garbagetruck.base.place_wording import merge_declarations
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.calling import build_client_or_raise
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.places import format_place
-from garbagetruck.client import GarbageTruckError, HandlerPlace
+from garbagetruck.client import GarbageTruckError, HandlerPlace, connect
 
 LOOK_EVERY_S_MIN = 0.25
 LOOK_EVERY_S_MAX = 5.0
@@ -21,10 +20,9 @@ PATIENCE_S = 3.0
 
 async def tell_of_first_surveys(endpoints: str, say: Callable[[str], None], *, since_s: float) -> None:
     """Describe each place once it has been surveyed after the Unix time `since_s`, and return when all have been."""
-    invocation = Invocation(endpoints=endpoints)
     told: dict[str, tuple[bool, str]] = {}
     began_s = time.monotonic()
-    async with build_client_or_raise(invocation) as truck:
+    async with connect(endpoints, fail_fast=False) as truck:
         while True:
             waited_s = time.monotonic() - began_s
             with suppress(GarbageTruckError):  # `up` reports a node that is down
@@ -38,6 +36,7 @@ async def tell_of_first_surveys(endpoints: str, say: Callable[[str], None], *, s
                     break
             await asyncio.sleep(min(max(waited_s / 10, LOOK_EVERY_S_MIN), LOOK_EVERY_S_MAX))
     if places:
+        invocation = Invocation(endpoints=endpoints)
         status = format_inline_command(invocation, "status")
         explain = format_inline_command(invocation, "resource explain", "FILE")
         say(f"{status} shows the latest survey.\n    {explain} says why a file stays, or when it goes.")
