@@ -88,7 +88,7 @@ def test_i19_files_follow_their_rows_also_after_the_loss_of_the_nodes_disk(shop)
     assert shop.has(staying)
 
     site.type("sudo systemctl stop postgresql")
-    until(lambda: "fails" in site.type("sudo garbagetruck status || echo it fails"), 90, period_s=1)
+    until(lambda: "fails" in site.type("sudo garbagetruck status --strict || echo it fails"), 90, period_s=1)
     assert site.unread(PAGE) == set()
 
 

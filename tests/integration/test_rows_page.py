@@ -170,7 +170,9 @@ def test_presigned_upload_goes_unless_its_row_arrives(app, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY)
     with (
         MinioServer(app.folder / "minio") as server,
-        closing(boto3.client("s3", endpoint_url=server.url, config=boto3.session.Config(signature_version="s3v4"))) as s3,
+        closing(
+            boto3.client("s3", endpoint_url=server.url, config=boto3.session.Config(signature_version="s3v4"))
+        ) as s3,
     ):
         s3.create_bucket(Bucket="media")
         s3.put_bucket_versioning(Bucket="media", VersioningConfiguration={"Status": "Enabled"})
