@@ -445,19 +445,20 @@ def moved_root(operator):
 def deleted_rows(operator):
     site = operator.site
     (place := site.root / "photos").mkdir()
-    photos = {"place": f"{place}/", "prefix": "", "columns": ["photos.key"], "undo_window": "1s", "rows_max": 2}
+    photos = {"place": f"{place}/", "columns": ["photos.key"], "undo_window": "1s", "rows_max": 2}
     with postgres_server() as server:
         database = asyncio.run(create_database(server, {"photos": photos}))
-        without_rows = (site.folder / "cluster.toml").read_text()
-        (site.folder / "cluster.toml").write_text(without_rows + database.handler_toml(site.desk))
-        site.send()
         *deleted, saved, leased = files = [place / f"{number}.jpg" for number in range(7)]
         for each in files:
             each.touch()
             database.run("INSERT INTO photos (key) VALUES ($1)", each.name)
+        without_rows = (site.folder / "cluster.toml").read_text()
+        (site.folder / "cluster.toml").write_text(without_rows + database.handler_toml(site.desk))
+        site.send()
+        explained(operator, saved, "photos.key")
         database.run("DELETE FROM photos WHERE key < $1", saved.name)
-        said = operator.until_told("the files of 5 values are not deleted")
-        assert "needs an approval" in operator.follow(said, "handler list")
+        said = operator.until_told("handler approve")
+        assert "approval" in operator.follow(said, "handler list")
         assert all(each.exists() for each in files)
         lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
         operator.run("garbagetruck namespace set default --resources-max 1")

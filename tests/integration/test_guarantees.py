@@ -83,12 +83,21 @@ TRIED_BY = {
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
     ("A file in a declared", "A file stays as long"): (
-        "i19_file_goes_after_the_undo_window i19_shared_file_goes_with_its_last_row"
-        " i19_atomic_request_decides_however_late i19_example_prints_what_its_page_shows"
+        "i19_file_goes_after_the_undo_window_of_its_last_row i19_every_row_has_its_file"
+        " mention_at_the_end_spares_and_a_whole_window_follows_it i19_example_prints_what_its_page_shows"
     ),
-    ("If the cluster cannot be",): "i19_reversed_migration_deletes_nothing i19_cleanups_wait_after_a_rename",
-    ("A row that comes",): "i19_row_may_come_within_the_grace_and_fails_after_it",
-    ("Only a declared column",): "i19_objects_follow_their_rows",
+    ("A file that no row",): (
+        "i19_file_that_was_never_named_goes_only_in_a_folder_of_unnamed"
+        " lease_says_nothing_of_a_file_that_was_written_after_it"
+    ),
+    ("If the cluster cannot list",): "old_grants_get_a_remedy_and_are_enough_for_an_erasure i19_nothing_goes_while_a_column_is_gone",
+    ("If many files lose",): "too_many_files_wait_whatever_the_time_and_a_later_limit",
+    ("A second cluster that",): "other_founding_changes_nothing_until_it_has_overruled",
+    ("If a row names a", "A short name such"): "i19_file_comes_back_and_a_short_name_waits_for_an_approval",
+    ("A file's name is not",): (
+        "i19_mention_spares_a_file_unless_its_table_is_ignored file_stays_while_any_database_needs_it"
+    ),
+    ("The database does not refuse", "That row has no"): "i19_late_row_has_its_file_again_until_the_trash_is_emptied",
     ("With the option `keep_if`", "If the query finds"): (
         "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
         " i14_keep_if_function_sees_rewritten_table"

@@ -106,6 +106,29 @@ def test_i19_file_goes_after_the_undo_window_of_its_last_row(scanned):
     assert scanned.files_after("2d1h") == {DOG, OWL}
 
 
+def test_i19_late_row_has_its_file_again_until_the_trash_is_emptied(scanned):
+    early, late = (f"photos/{each}-with-a-name-that-does-not-recur.jpg" for each in ("one", "another"))
+    scanned.upload(early, late)
+    scanned.declare()
+    scanned.sql("DELETE FROM photos WHERE path LIKE '%recur%'")
+    assert scanned.files_after("9d") == {CAT, DOG, OWL}
+    scanned.sql(f"INSERT INTO photos VALUES ('{early}')")
+    assert scanned.files_after("1h") == {CAT, DOG, OWL, early}
+    pages.Reader(scanned.folder, "").run(f"garbagetruck trash purge {late} --root media --yes")
+    scanned.sql(f"INSERT INTO photos VALUES ('{late}')")
+    assert scanned.files_after("1h") == {CAT, DOG, OWL, early}
+
+
+def test_i19_nothing_goes_while_a_column_is_gone(scanned):
+    scanned.declare()
+    scanned.sql(f"DELETE FROM photos WHERE path = '{CAT}'")
+    scanned.cluster.advance("1d")
+    scanned.sql("ALTER TABLE photos RENAME path TO file")
+    assert scanned.files_after("30d") == {CAT, DOG, OWL}
+    scanned.sql("ALTER TABLE photos RENAME file TO path")
+    assert scanned.files_after("9d") == {DOG, OWL}
+
+
 def test_i19_mention_spares_a_file_unless_its_table_is_ignored(scanned):
     scanned.declare(shown("A file that is mentioned"))
     scanned.sql(f"""
