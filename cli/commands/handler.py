@@ -149,7 +149,7 @@ def _print_changes(handlers: Sequence[Handler]) -> tuple[list[str], dict[str, st
         print_note(handler_places.describe_ending(place))
     if disabled or removed:  # Whoever means to accept a change must not take a place over by the way.
         for place in contested.values():
-            print_note(f"{place.location} belongs to another cluster, and that stays so: {place.rival}.")
+            print_note(f"{place.location} belongs to {place.rival}, and is not taken over now.")
         return [each.target for each in removed], {}
     for place in contested.values():
         print_note(handler_places.describe_takeover(place))

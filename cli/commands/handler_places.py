@@ -62,7 +62,7 @@ def describe_ending(place: HandlerPlace) -> str:
 
 def describe_takeover(place: HandlerPlace) -> str:
     return (
-        f"{place.location} belongs to another cluster: {place.rival}. This cluster will take it over, and its own"
+        f"{place.location} belongs to {place.rival}. This cluster will take it over, and its own"
         " database will then decide which files are deleted there. Go on only if the other cluster is gone for good,"
         " and never on a staging cluster that has a copy of the database."
     )
