@@ -575,6 +575,8 @@ def summarize_resource_status(story: Story, view: ReadView) -> str:
 def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     """Summarize what happened to a resource that was cleaned, kept or forgotten."""
     last = story.events[-1] if story.events else None
+    if last and last.type is EventType.FILE_BROUGHT_BACK:
+        return f"deleted, and brought back {_format_age(last.at_ms, view)} ago"
     if isinstance(story.record, Tombstone):
         summary = _summarize_cleaned_resource(story.record, story, view)
         return "; ".join([summary, *_find_handler_notes(story)])
