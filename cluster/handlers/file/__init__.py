@@ -7,7 +7,7 @@ Terms:
 - A *shard* is a subfolder of the trash with its own lock.
 - A *note* is the metadata of an entry in the trash.
 - The *floor* is the free space below which the trash is purged early.
-- A *survey* is the scan that measures a trash.
+- A *survey* is the scan that measures a trash. Only in place_store.py is it that of a place whose files rows hold.
 """
 
 from garbagetruck.cluster.handlers.file.handler import FileHandler, FileOptions, make_file_handler_factory
