@@ -14,6 +14,7 @@ from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
+from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.references.report import PlaceReport
 from garbagetruck.cluster.api.stores import StoreReport, build_disagreement_error, is_declaration
 from garbagetruck.cluster.machine.records import HandlerStores
@@ -35,6 +36,9 @@ class Acceptance:
 
 async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
     call.check_item_count("handlers", len(request.handlers))
+    for position, shown in enumerate(request.take_over):
+        check_text(f"take_over[{position}].target", shown.target, OTHER_BYTES_MAX)
+        check_text(f"take_over[{position}].rival", shown.rival, OTHER_BYTES_MAX)
     machine = (await call.read()).machine
     members = machine.members()
     statuses = await fetch_all_statuses(call, members)
@@ -48,13 +52,14 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
             raise errors.unknown_handler(name[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
     plans = [_plan(each, records, stores, places) for each in dict.fromkeys(request.handlers)]
     _require_consent([removal for each in plans for removal in each.removals], request.end_places)
+    rivals = {each.target: each.rival for each in request.take_over}
     is_alone = not any(each.answer.changed or each.removals for each in plans)
     if rows := tuple(each.row for each in plans if each.answer.changed):
         await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
     for each in plans:
         await _end_declarations(call, each)
         if is_alone:
-            await _take_over(call, places.list_recorded(each.answer.name), request.take_over, each.answer)
+            await _take_over(call, places.list_recorded(each.answer.name), rivals, each.answer)
     return cleanup_pb2.AcceptStoresResponse(handlers=[each.answer for each in plans])
 
 

@@ -1,99 +1,102 @@
-"""What operators' commands say of the files in a place: a real node, PostgreSQL, and a folder or MinIO."""
-
-import asyncio
-import json
-import subprocess
-from contextlib import ExitStack
-from types import SimpleNamespace
+"""What operators' commands say of the files in a place, on the cluster that skips time, with SQLite and a folder."""
 
 import pytest
 
-from garbagetruck.cluster.handlers.sql.references.tables import DROPPED
-from tests.cluster_fixtures.command_line import GARBAGETRUCK
-from tests.cluster_fixtures.lone import Lone
-from tests.end_to_end.places.stores import bucket_store, folder_store
-from tests.integration.cleanup.manual import ROOT, blocks
-from tests.support.aws import use_test_account
-from tests.support.references import OWNER, PHOTOS, create_database, postgres_server
-from tests.support.waiting import until
-
-*_, LIFT_TOMBSTONE = blocks(ROOT / "docs/operations/undo.md", "sql")
-ODD = "100% #1 (ü).jpg"
+from garbagetruck.base.units import DAY_MS, HOUR_MS
+from tests.support.skipping import *  # noqa: F403 - fixtures
 
 
-@pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.long)])
-def world(request, tmp_path, monkeypatch):
-    use_test_account(monkeypatch, tmp_path)
-    with ExitStack() as stack:
-        store = folder_store(tmp_path / "root") if request.param == "folder" else bucket_store(stack, tmp_path)
-        photos = PHOTOS | {"place": f"{store.top}photos/", "prefix": "photos/", "except": ["photos/defaults/"]}
-        database = asyncio.run(create_database(stack.enter_context(postgres_server()), {"photos": photos}))
-        node = Lone(tmp_path / "node", store.handlers + database.handler_toml(tmp_path))
-        stack.enter_context(node.running("--bootstrap"))
-        yield SimpleNamespace(store=store, database=database, line=node.line, endpoints=str(node.plan.api))
+@pytest.fixture
+def site(declare):
+    return declare(**{"except": ["defaults/"]}, rows_max=3)
 
 
-def plant(world):
-    for name in ODD, "42.jpg", "defaults/1", "pending", "stray", "leased":
-        world.store.write(f"photos/{name}")
-    run = world.database.run
-    run("INSERT INTO photos (key) VALUES ($1), ('photos/42.jpg'), ('photos/leased')", f"photos/{ODD}")
-    run("INSERT INTO photos (key, state) VALUES ('photos/pending', 'pending')")
-    run("DELETE FROM photos WHERE key = 'photos/42.jpg'")
-    until(lambda: explain(world, "42.jpg", exits=None).endswith("and then it is cleaned\n"))
+def explain(site, file):
+    return site.truck.resources.explain(str(file)).summary
 
 
-def explain(world, name, exits=0):
-    said = world.line("resource explain", f"{world.store.top}photos/{name}", exits=exits)[0]
-    print(said)
-    return said
+def test_explain_and_scan_say_what_holds_each_file(site):
+    named, dropped, draft = site.upload("100% #1 (ü).jpg"), site.upload(), site.upload()
+    default, stray = site.write("defaults/1"), site.write("stray")
+    site.advance("1h")
+    site.drop(dropped)
+    site.drop(draft)
+    site.mention(draft)
+    site.advance("2d")
+    unseen = site.write("unseen")
+    assert "a row refers to it in photos.key" in explain(site, named)
+    assert "handed over for cleanup in about 5d" in explain(site, dropped)
+    assert "mentioned in posts.body" in explain(site, draft)
+    assert "`except`" in explain(site, default)
+    assert "no survey has seen a row name it" in explain(site, stray)
+    assert "has not seen it" in explain(site, unseen)
+    assert "there is no such file" in explain(site, site.media / "typo")
+    report = site.line.json("scan --older-than 0s --cleanup file:path={name} --folder", str(site.root))
+    assert report["unexplained"]["samples"] == ["media/stray"]
+    survey = site.truck.status().places[0].survey
+    assert (survey.held.files, survey.waiting.files, survey.never_named.files) == (3, 1, 1)
 
 
-def scan(world, *flags, exits=0):
-    argv = [*GARBAGETRUCK, "scan", *world.store.scanning, "--endpoints", world.endpoints, "--older-than", "0s", *flags]
-    ran = subprocess.run([*argv, "-o", "json"], capture_output=True, text=True, check=False)
-    print(ran.stderr)
-    assert ran.returncode == exits, ran.stderr
-    return ran
+def test_file_goes_when_explain_and_the_preview_have_said(site):
+    first, second = site.upload("z" * 30), site.upload("a" * 30)
+    site.advance("1h")
+    for each in first, second:
+        site.drop(each)
+        site.advance("2d")
+    left_ms = site.truck.resources.explain(str(first)).rows[0].undo_left_ms
+    assert 2 * DAY_MS < left_ms < 4 * DAY_MS
+    assert site.line.json("cleanup preview --within 2d")["places"][0]["files"] == 0
+    assert site.line.json("cleanup preview --within 4d")["places"][0]["examples"] == [str(first)]
+    site.advance((left_ms - HOUR_MS) / 1_000)
+    assert first.exists()
+    site.advance("2h")
+    assert (first.exists(), second.exists()) == (False, True)
+    assert "comes back if a row names it" in explain(site, first)
 
 
-def list_unexplained(ran):
-    return sorted(json.loads(ran.stdout)["unexplained"]["samples"])
+def test_i19_file_that_has_come_back_is_read_as_before(site):
+    with site.truck.temp_file(site.media) as upload:
+        file = upload.path
+        site.save(file)
+        ticket = upload.hand_over("1h")
+    site.advance("2h")
+    site.drop(file)
+    site.advance("8d")
+    assert not file.exists()
+    site.save(file)
+    site.advance("1h")
+    assert "the file exists again: a row refers to it" in explain(site, file)
+    for named in ticket, file:
+        with site.truck.use(named) as read:
+            assert (read.path, bool(read.lease)) == (file, True)
+    site.truck.resources.hold(str(file), reason="a lawsuit")
 
 
-def test_commands_follow_a_file_from_its_row_to_its_end(world, tmp_path):
-    plant(world)
-    line = world.line
-    assert "a row refers to it in photos.key" in explain(world, ODD)
-    assert "its undo window lasts for 6d" in explain(world, "42.jpg")
-    assert "`except`" in explain(world, "defaults/1")
-    assert "only a pending row" in explain(world, "pending")
-    assert "so nobody will delete it" in explain(world, "stray")
-    assert "there is no such file" in explain(world, "typo")
-    assert list_unexplained(scan(world, "--import-file", tmp_path / "found")) == ["photos/pending", "photos/stray"]
+def test_approval_lets_go_only_the_files_that_were_shown(site):
+    shown, later = ([site.upload() for _ in range(4)] for _ in range(2))
+    site.advance("1h")
+    for each in shown:
+        site.drop(each)
+    site.advance("10d")
+    assert "waits for `handler approve app`" in explain(site, shown[0])
+    waiting = site.truck.cleanups.approve("app")
+    assert sorted(waiting[0].examples) == sorted(each.name for each in shown)
+    for each in later:
+        site.drop(each)
+    site.advance("10d")
+    assert site.truck.cleanups.approve("app", waiting)[0].values == 4
+    site.advance("2d")
+    assert [each.exists() for each in (*shown, *later)] == [False] * 4 + [True] * 4
 
-    lease = line.name("lease acquire leased --ttl 1h --grace 1h", "--cleanup", f"{world.store.cleanup}photos/leased")
-    line("lease release", lease)
-    assert "but it is not deleted" in line("cleanup now leased --reason x --yes")[1]
-    until(lambda: "rows decide" in line("resource explain leased")[0].splitlines()[0])
-    assert "a row refers" in explain(world, "leased")
 
-    assert line.json("cleanup preview --within 6d")["places"][0]["files"] == 0
-    assert line.json("cleanup preview --within 7d")["places"][0]["examples"] == [f"{world.store.top}photos/42.jpg"]
-    line("namespace set default --grace-min 1h")
-    world.database.run(f"UPDATE {DROPPED} SET dropped_at = dropped_at - interval '7 days'", role=OWNER)
-    until(lambda: "an orphan for" in explain(world, "42.jpg"))
-    assert "because its row was deleted" in explain(world, "42.jpg")
-    line("cleanup now --reason x --yes", f"{world.store.top}photos/42.jpg")
-    until(lambda: "a tombstone keeps" in explain(world, "42.jpg"))
-    until(lambda: not line.json("resource list")["resources"])
-
-    world.store.write("photos/42.jpg")
-    assert "the file exists" in explain(world, "42.jpg")
-    world.database.run(LIFT_TOMBSTONE, role=OWNER)
-    world.database.run("INSERT INTO photos (key) VALUES ('photos/42.jpg')")
-    assert "the file exists again, and a row refers" in explain(world, "42.jpg")
-
-    world.database.server.stop()
-    assert "the database cannot be asked" in explain(world, ODD)
-    assert "the database cannot say which" in scan(world, "--timeout", "1s", exits=3).stderr
+def test_file_with_a_short_name_comes_back_after_an_approval(site):
+    file = site.upload("17.jpg")
+    site.advance("1h")
+    site.drop(file)
+    site.advance("8d")
+    site.save(file)
+    site.advance("1h")
+    assert (file.exists(), "brings it back" in explain(site, file)) == (False, True)
+    site.line("handler approve app --yes")
+    site.advance("1h")
+    assert file.exists()

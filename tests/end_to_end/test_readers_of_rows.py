@@ -1,6 +1,5 @@
-"""What programs meet in a place whose files rows hold, with a real node and PostgreSQL (I19)."""
+"""What programs meet in a place whose files rows hold, with a real node and SQLite (I19)."""
 
-import asyncio
 import json
 import os
 import secrets
@@ -9,6 +8,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
+import tomlkit
 
 import garbagetruck
 from garbagetruck.client.records.overview import CleanupSettings
@@ -16,7 +16,7 @@ from tests import programs
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import NEWEST, ROOT, code_of
-from tests.support.references import create_database, postgres_server
+from tests.support.references import Site
 from tests.support.sizes import long_except
 from tests.support.waiting import until
 
@@ -48,31 +48,23 @@ require(client)[camel(call)](named, { ttlMs: 2000 }, async (thing) => {
 """
 
 
-class Site:
-    """A cluster whose root has the place `photos`, with its database."""
-
-    def __init__(self, cluster, database, truck):
-        self.cluster, self.database, self.truck = cluster, database, truck
-        self.place = cluster.files / "photos"
+class ServedSite(Site):
+    """An application whose place has an undo window of a second, and its `cluster` and `truck`."""
 
     def add_photo(self):
-        """Return a file that only its row holds."""
-        path = self.place / f"100% #{secrets.token_hex(4)} (ü).jpg"
-        path.write_text("picture")
-        self.insert(path)
+        """Return a file that a survey has seen named."""
+        path = self.upload(f"100% #{secrets.token_hex(8)} (ü).jpg")
+        self.until_named(path)
         return path
 
-    def insert(self, path):
-        self.database.run("INSERT INTO photos (key) VALUES ($1)", str(path))
-
-    def delete(self, path):
-        self.database.run("DELETE FROM photos WHERE key = $1", str(path))
+    def until_named(self, path):
+        until(lambda: self.truck.resources.explain(str(path)).rows[0].standing == "named")
 
     def assert_outlasts_its_row(self, path):
         """Delete the row, and wait until the file of a row that was deleted later has gone."""
-        self.delete(path)
         later = self.add_photo()
-        self.delete(later)
+        self.drop(path)
+        self.drop(later)
         until(lambda: not later.exists())
         assert path.exists()
 
@@ -86,20 +78,17 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("readers")
-    place = folder / "cluster/files/photos"
-    place.mkdir(parents=True)
-    references = {"photos": {"place": f"{place}/", "columns": ["photos.key"], "undo_window": "1s"}}
-    with postgres_server() as server:
-        database = asyncio.run(create_database(server, references))
-        handlers = folder / "handlers.toml"
-        handlers.write_text(database.handler_toml(folder))
-        with (
-            LocalCluster(folder / "cluster", nodes=1, handlers=handlers) as cluster,
-            garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck,
-        ):
-            asyncio.run(cluster.until_all_serve())
-            truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
-            yield Site(cluster, database, truck)
+    site = ServedSite(folder)
+    tables = site.handlers(undo_window="1s")
+    handlers = folder / "handlers.toml"
+    handlers.write_text(tomlkit.dumps({"handlers": {"uploads": tables["file"], "app": tables["app"]}}))
+    with (
+        LocalCluster(folder / "cluster", nodes=1, handlers=handlers, storage=folder / "kept") as site.cluster,
+        garbagetruck.connect_sync(site.cluster.endpoints, timeout=30) as site.truck,
+    ):
+        site.truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
+        until(lambda: any(each.survey for each in site.truck.status().places))
+        yield site
 
 
 @pytest.fixture(scope="module")
@@ -176,10 +165,10 @@ def test_i19_reader_and_its_ticket_outlast_the_row(site, block):
 
 
 def test_i19_keep_as_copies_out_of_a_place_and_an_old_ticket_still_works(site, block):
-    with block("temp_file", site.place) as writer:
-        path = site.place / writer.entry["path"]
-        site.insert(path)
-        writer.call("keep_as", f"{site.cluster.files}/{secrets.token_hex(4)}")
+    with block("temp_file", site.media) as writer:
+        path = site.media / writer.entry["path"]
+        site.save(path)
+        writer.call("keep_as", f"{site.root}/{secrets.token_hex(4)}")
         assert path.exists()
         ticket = writer.call("hand_over", "1h")
         assert writer.end() == "ended"
@@ -193,14 +182,14 @@ def test_i19_keep_as_copies_out_of_a_place_and_an_old_ticket_still_works(site, b
 
 
 def test_i19_place_has_no_temporary_or_leased_folder(site, block):
-    with block("temp_dir", site.place) as refused:
+    with block("temp_dir", site.media) as refused:
         assert "use `temp_file` there" in refused.entry["message"]
-    folder = site.place / secrets.token_hex(4)
+    folder = site.media / secrets.token_hex(4)
     folder.mkdir()
     with block("use", folder) as reader:
         assert "call `use` on each of its files" in reader.entry["message"]
     with pytest.raises(garbagetruck.InvalidArgument, match="no folder in or around"):
-        site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("file", path=str(site.place)))
+        site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("file", path=str(site.media)))
 
 
 @LONG
@@ -211,14 +200,16 @@ def test_i14_keeps_win_over_a_dropped_row(site, block):
         assert reader.call("keep") is None
         assert reader.end() == "ended"
     site.assert_outlasts_its_row(path)
-    destination = site.place / secrets.token_hex(4)
-    with block("temp_file", site.place) as writer:
+    destination = site.media / secrets.token_hex(4)
+    with block("temp_file", site.media) as writer:
         assert writer.call("keep_as", str(destination)) is None
         assert writer.end() == "ended"
-    site.insert(destination)
+    site.save(destination)
+    site.until_named(destination)
     site.assert_outlasts_its_row(destination)
 
 
+@LONG
 def test_i19_hold_wins_over_a_dropped_row(site):
     path = site.add_photo()
     line = Line(site.cluster)
@@ -233,6 +224,7 @@ def test_i20_erasure_refuses_new_readers_and_waits_for_open_ones(site, block):
     path = site.add_photo()
     with block("use", path) as reader:
         ticket = reader.call("hand_over", "1h")
+        site.drop(path)
         with pytest.raises(garbagetruck.NotErased):
             site.truck.erase(path, reason="a test", timeout=2)
         for named, reason in ((path, "GONE"), (ticket, "RESOURCE_BEING_CLEANED")):
@@ -245,17 +237,18 @@ def test_i20_erasure_refuses_new_readers_and_waits_for_open_ones(site, block):
 
 
 @LONG
-def test_i20_row_does_not_admit_another_tenant_to_a_file_that_is_being_erased(site):
-    path = site.add_photo()
-    site.truck.namespaces.set("guests", cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
-    with garbagetruck.connect_sync(site.cluster.endpoints, namespace="guests", timeout=30) as other:
-        with site.truck.use(path), other.use(path) as guest:
-            with pytest.raises(garbagetruck.NotErased):
-                site.truck.erase(path, reason="a test", timeout=2)
-            with pytest.raises(garbagetruck.Gone, match="is being erased"), other.use(path):
-                pass
-            for refused in (lambda: guest.hand_over("1h"), guest.keep):
-                with pytest.raises(garbagetruck.PreconditionFailed, match="is being erased"):
-                    refused()
-            site.assert_outlasts_its_row(path)
-        site.truck.erase(path, reason="a test", timeout=60)
+def test_history_says_what_the_row_did(site):
+    def until_in_history(cause):
+        def find():
+            rows = Line(site.cluster).json("cleanup history --target", str(upload.path))["cleanups"]
+            return next((each for each in rows if each["cause"] == cause), None)
+
+        until(find)
+        return find()
+
+    with site.truck.temp_file(site.media) as upload:
+        site.save(upload.path)
+    said = until_in_history("referenced")
+    assert (said["outcome"], said["reason"]) == ("kept", "a row refers to the file in photos.key")
+    site.drop(upload.path)
+    assert (until_in_history("dropped")["outcome"], upload.path.exists()) == ("deleted", False)

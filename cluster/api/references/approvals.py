@@ -20,8 +20,9 @@ from garbagetruck.v1 import cleanup_pb2
 
 TOKEN_BYTES_MAX = 8 * OTHER_BYTES_MAX
 """A token has the place's target."""
+COUNT_MAX = 2**53
 
-Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=COUNT_MAX)]
 
 
 class _Shown(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +73,8 @@ def _check_request(call: Call, request: cleanup_pb2.ApproveRequest) -> None:
     for position, each in enumerate(request.approvals):
         check_text(f"approvals[{position}].name", each.name, OTHER_BYTES_MAX)
         check_text(f"approvals[{position}].token", each.token, TOKEN_BYTES_MAX)
+        errors.require_range(f"approvals[{position}].returning", each.returning, COUNT_MAX)
+        errors.require_range(f"approvals[{position}].missing", each.missing, COUNT_MAX)
 
 
 def _require_surveys(call: Call, places: list[PlaceFacts]) -> None:

@@ -1625,26 +1625,6 @@ class AcceptStoresRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class TakeOverEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
     END_PLACES_FIELD_NUMBER: _builtins.int
@@ -1660,10 +1640,8 @@ class AcceptStoresRequest(_message.Message):
         """The targets of the places whose declarations may be ended: those that ListHandlers shows as `removed`."""
 
     @_builtins.property
-    def take_over(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The `rival` that ListHandlers shows, by the target of each place that this cluster is to take over. This cluster's
-        database then decides which files are deleted there.
-        """
+    def take_over(self) -> _containers.RepeatedCompositeFieldContainer[Global___Takeover]:
+        """The places that this cluster is to take over. Its database then decides which files are deleted there."""
 
     def __init__(
         self,
@@ -1671,7 +1649,7 @@ class AcceptStoresRequest(_message.Message):
         request_id: _builtins.str = ...,
         handlers: _abc.Iterable[_builtins.str] | None = ...,
         end_places: _abc.Iterable[_builtins.str] | None = ...,
-        take_over: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        take_over: _abc.Iterable[Global___Takeover] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1680,6 +1658,32 @@ class AcceptStoresRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcceptStoresRequest: _TypeAlias = AcceptStoresRequest  # noqa: Y015
+
+@_typing.final
+class Takeover(_message.Message):
+    """A place that another cluster has marked as its own, as ListHandlers shows it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    RIVAL_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """HandlerPlace.target."""
+    rival: _builtins.str
+    """HandlerPlace.rival."""
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        rival: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rival", b"rival", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Takeover: _TypeAlias = Takeover  # noqa: Y015
 
 @_typing.final
 class AcceptStoresResponse(_message.Message):

@@ -1,32 +1,29 @@
 """What operators see of places whose files are held by rows, and `handler approve` and `handler accept` (I19)."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
-from garbagetruck.base.units import DAY_MS, HOUR_MS
+from garbagetruck.base.references import Standing
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.records import StoreRecord
-from garbagetruck.cluster.machine.records.operations import NoteTables, RecordPlace, TrustTables
-from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.records.operations import NoteRival, RecordPlace
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2
-from tests.unit.api.declared import (
-    DATABASE,
-    ELSEWHERE,
-    EXCESS,
-    LACKING,
-    PHOTOS,
-    STATEMENT,
-    STORES,
-    TARGET,
-    declare,
-    seeing,
-)
-from tests.unit.api.stand import refusal
+from tests.unit.api.callers import Caller, grant
+from tests.unit.api.declared import DATABASE, ELSEWHERE, LACKING, PHOTOS, STATEMENT, TARGET, declare, seeing, survey
+from tests.unit.api.stand import closed, refusal, stand
+
+SHOP = replace(PHOTOS, handler="shop")
+RIVAL = "the cluster 'production'"
+EXCESS = {"files": {Standing.EXCESS: 1_500}, "rows_max": 1_000, "examples": {Standing.EXCESS: ["secret.jpg"]}}
+WANTED = {"files": {Standing.WANTED_BACK: 2}, "examples": {Standing.WANTED_BACK: ["secret.jpg"]}}
+MISSING = {"missing": 70, "has_more_missing": True}
 
 
 @pytest.fixture
 def rows(api):
-    return declare(api)
+    declare(api)
 
 
 async def status_of(api):
@@ -38,60 +35,103 @@ async def places_of(api):
     return [place for each in listed.handlers for place in each.places]
 
 
-def rebuild(api, tables):
-    api.gateway.apply(NoteTables(TARGET, tables), at_ms=api.gateway.clock_ms + 1_000)
-
-
-def recorded(api):
-    (place,) = api.gateway.machine.recorded_places()
-    return place
+def record(api, place):
+    api.gateway.apply(RecordPlace(place.target, place.handler, place.name, place.location))
 
 
 # -- status ------------------------------------------------------------------------------------------------------------
 
 
-async def test_working_place_causes_no_warning(api, rows):
-    seeing(api, replace(PHOTOS, entries=7), PHOTOS, PHOTOS)
+async def test_place_is_healthy_before_its_first_survey(api, rows):
     status = await status_of(api)
     assert (status.healthy, list(status.warnings), list(status.cleanup.held_back)) == (True, [], [])
-    assert [(each.location, each.entries, each.blocked_because) for each in await places_of(api)] == [
-        ("/photos/", 7, "")
-    ]
+    assert [(each.location, each.HasField("survey")) for each in status.places] == [("/photos/", False)]
+
+
+async def test_survey_is_told_although_no_node_reports_it(api, rows):
+    """The nodes of the previous release know no surveys."""
+    files = {each: 2**each for each in Standing if each not in (Standing.EXCESS, Standing.WANTED_BACK)}
+    survey(api, files, going=[(api.gateway.clock_ms + DAY_MS, 1)], missing=3)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 5_000)
+    status = await status_of(api)
+    assert (list(status.warnings), list(status.places)) == ([], await places_of(api))
+    (place,) = status.places
+    found = place.survey
+    assert (found.age_ms, found.took_ms, found.missing, found.next_going_in_ms) == (5_000, 250, 3, DAY_MS - 6_000)
+    groups = found.held, found.waiting, found.never_named, found.deleted
+    assert sum(each.size_bytes for each in groups) == 10 * sum(files.values())
+    assert place.entries == found.waiting.files == files[Standing.WAITING] + files[Standing.DUE]
+    assert found.standings["mentioned"].files == files[Standing.MENTIONED]
+
+
+async def test_tenant_sees_only_the_places_of_its_namespace_and_no_cause(tmp_path):
+    grants = grant("own", "client", ["default"]) + grant("other", "client", ["team"])
+    grants += grant("narrow", "client", ["default"], resources=["app/"])
+    async with stand(access=closed(tmp_path, grants)) as api:
+        declare(api)
+        survey(api, **EXCESS)
+        api.gateway.apply(NoteRival(TARGET, "secret"))
+        seeing(api, replace(PHOTOS, problem="the table secret is closed"), PHOTOS, PHOTOS)
+        statuses = [(await Caller(api.channel, each)("GetStatus")).status for each in ("own", "other", "narrow")]
+    assert [[bool(place.blocked_because) for place in each.places] for each in statuses] == [[True], [], []]
+    assert "secret" not in str(statuses)
 
 
 @pytest.mark.parametrize(
-    ("places", "reason", "words", "command", "is_healthy"),
+    ("places", "reason", "words", "command"),
     [
-        ((LACKING, PHOTOS, PHOTOS), "place_not_declared", "the leader, n1, lacks", "leader transfer --to n2", False),
-        ((LACKING, LACKING, LACKING), "place_not_declared", "put the declaration back", "handler accept app", False),
-        ((replace(PHOTOS, problem="no trigger"), PHOTOS, PHOTOS), "place_blocked", ": no trigger", "", False),
-        ((replace(PHOTOS, handover_problem="full"), PHOTOS, PHOTOS), "place_blocked", "deleted rows wait", "", False),
-        ((replace(PHOTOS, target="", problem="no store"), PHOTOS, PHOTOS), "place_blocked", ": no store", "", False),
-        (
-            (replace(PHOTOS, rebuilt_wait_ms=2 * HOUR_MS), PHOTOS, PHOTOS),
-            "tables_rebuilt",
-            "for another 2h",
-            "handler approve app",
-            True,
-        ),
-        (
-            (replace(PHOTOS, excess_values=1_500, rows_max=1_000), PHOTOS, PHOTOS),
-            "approval_needed",
-            "1,500 values are not deleted; if that was a mistake, put the rows back",
-            "handler approve app",
-            True,
-        ),
+        ((LACKING, PHOTOS, PHOTOS), "place_not_declared", "the leader, n1, lacks", "leader transfer --to n2"),
+        ((LACKING, LACKING, LACKING), "place_not_declared", "put the declaration back", "handler accept app"),
+        ((replace(PHOTOS, problem="no right"), PHOTOS, PHOTOS), "place_blocked", ": no right", ""),
+        ((replace(PHOTOS, target="", problem="no store"), PHOTOS, PHOTOS), "place_blocked", ": no store", ""),
     ],
 )
-async def test_status_says_why_a_place_waits(api, rows, places, reason, words, command, is_healthy):
+async def test_status_says_why_a_place_waits(api, rows, places, reason, words, command):
     seeing(api, *places)
     status = await status_of(api)
     (warning,), (notice,) = status.warning_details, status.cleanup.held_back
-    assert (status.healthy, warning.reason, notice.severity) == (is_healthy, reason, "warning")
+    assert (status.healthy, warning.reason, notice.severity) == (False, reason, "warning")
     assert words in notice.description
     assert (notice.go_on.removeprefix("garbagetruck "), status.warning_advice[warning.warning]) == (command, command)
     seeing(api, PHOTOS, PHOTOS, PHOTOS)
     assert not (await status_of(api)).warnings
+
+
+@pytest.mark.parametrize(
+    ("found", "words", "files"),
+    [(EXCESS, "1,500 files, and `rows_max` is 1,000", 1_500), (WANTED, "2 deleted files", 2), (MISSING, "to 70", 0)],
+)
+async def test_status_asks_for_an_approval_until_it_is_given(api, rows, found, words, files):
+    survey(api, **found)
+    status = await status_of(api)
+    (warning,), (notice,), (place,) = status.warning_details, status.cleanup.held_back, status.places
+    assert (status.healthy, warning.reason, notice.go_on) == (
+        True,
+        "approval_needed",
+        "garbagetruck handler approve app",
+    )
+    assert (place.needs_approval, place.awaiting_approval) == (True, files)
+    assert words in notice.description
+    assert "secret" not in str(status)
+    await approving(api, await shown_by(api))
+    status = await status_of(api)
+    assert (list(status.warnings), status.places[0].needs_approval, status.places[0].awaiting_approval) == (
+        [],
+        False,
+        0,
+    )
+
+
+async def test_problem_of_a_shared_place_is_told_once_and_blocks_each_declaration(api, rows):
+    record(api, SHOP)
+    survey(api, **EXCESS)
+    seeing(api, *[(replace(PHOTOS, problem="no right"), replace(SHOP, problem="no right"))] * 3)
+    status = await status_of(api)
+    assert [each.reason for each in status.warning_details] == ["place_blocked", "approval_needed"]
+    assert [(each.handler, each.shared_with, "no right" in each.blocked_because) for each in status.places] == [
+        ("app", ["handlers.shop.references.photos"], True),
+        ("shop", ["handlers.app.references.photos"], True),
+    ]
 
 
 async def test_follower_with_another_declaration_holds_nothing_back_there(api, rows):
@@ -120,54 +160,52 @@ async def shown_by(api, handler="app"):
     return (await api.cleanups.Approve(cleanup_pb2.ApproveRequest(handler=handler, dry_run=True))).places
 
 
-async def approving(api, shown):
-    approvals = [cleanup_pb2.Approval(name=each.name, token=each.token, rebuilt_ms=each.rebuilt_ms) for each in shown]
+async def approving(api, shown, **changes):
+    fields = ({key: getattr(each, key) for key in ("name", "token", "returning", "missing")} for each in shown)
+    approvals = [cleanup_pb2.Approval(**each | changes) for each in fields]
     answer = await api.cleanups.Approve(cleanup_pb2.ApproveRequest(handler="app", approvals=approvals))
-    return [(each.values, bool(each.rebuilt_ms)) for each in answer.places]
+    return [(each.values, each.returning, each.missing) for each in answer.places]
 
 
-async def test_shown_values_are_approved_once(api, rows):
+async def test_shown_files_are_approved_once(api, rows):
     assert not await shown_by(api)
-    rows.excess = EXCESS
+    survey(api, **EXCESS)
     with api.untouched():
-        shown = await shown_by(api)
-        assert [(each.values, each.rows_max, each.examples) for each in shown] == [(1_500, 1_000, ["a.jpg"])]
-        assert await approving(api, shown) == [(1_500, False)]
-        rows.excess = replace(EXCESS, token="later")
-        assert await approving(api, shown) == [(0, False)]
+        (shown,) = await shown_by(api)
+    assert (shown.values, shown.size_bytes, shown.rows_max, shown.examples) == (1_500, 15_000, 1_000, ["secret.jpg"])
+    assert (shown.location, shown.undo_window_ms) == ("/photos/", DAY_MS)
+    assert await approving(api, [shown]) == [(1_500, 0, 0)]
+    with api.untouched():
+        assert await approving(api, [shown]) == [(0, 0, 0)]
+        assert not await shown_by(api)
 
 
-async def test_i19_approval_ends_only_the_wait_that_was_shown(api, rows):
-    rows.excess = EXCESS
-    without_wait = await shown_by(api)
-    rebuild(api, "2")
-    first = await shown_by(api)
-    assert first[0].rebuilt_wait_ms == DAY_MS
-    rebuild(api, "3")
-    assert await approving(api, without_wait) == [(1_500, False)]
-    assert await approving(api, first) == [(0, False)]
-    (late,) = api.gateway.apply(TrustTables(api.gateway.clock_ms, "", "", TARGET, first[0].rebuilt_ms))
-    assert isinstance(late, Refused)
-    assert await approving(api, await shown_by(api)) == [(0, True)]
-    assert not await shown_by(api)
-    rebuild(api, "4")
-    assert recorded(api).rebuilt_ms
+async def test_i19_approval_covers_only_the_survey_that_was_shown(api, rows):
+    survey(api, missing=5)
+    first = survey(api, **MISSING)
+    shown = await shown_by(api)
+    assert (shown[0].missing, shown[0].missing_before) == (70, 5)
+    survey(api, **EXCESS, missing=900, has_more_missing=True)
+    assert await approving(api, shown) == [(0, 0, 70)]
+    known = api.gateway.machine.surveys_of(TARGET)
+    assert (known.approved_ms, known.missing_approved) == (first.ended_ms, 70)
+    assert [(each.values, each.missing) for each in await shown_by(api)] == [(1_500, 900)]
 
 
-async def test_wait_that_is_over_is_not_shown(api, rows):
-    rebuild(api, "2")
-    api.gateway.clock_ms += DAY_MS
-    assert not await shown_by(api)
+@pytest.mark.parametrize("found", [WANTED, MISSING])
+async def test_i19_client_that_cannot_show_a_surprise_does_not_approve_it(api, rows, found):
+    survey(api, **found)
+    with api.untouched():
+        told = await refusal(approving(api, await shown_by(api), returning=0, missing=0))
+    assert "upgrade" in told.message
 
 
-async def test_node_that_cannot_look_does_not_say_that_nothing_waits(api, rows):
+async def test_any_handler_of_a_shared_place_approves_through_any_node(api, rows):
+    record(api, SHOP)
+    survey(api, **EXCESS)
+    seeing(api, LACKING, (PHOTOS, SHOP), (PHOTOS, SHOP))
+    assert [(each.values, each.undo_window_ms) for each in await shown_by(api, "shop")] == [(1_500, DAY_MS)]
     assert (await refusal(shown_by(api, "ap"))).reason == "UNKNOWN_HANDLER"
-    rows.failure = "connection refused"
-    told = await refusal(shown_by(api))
-    assert (told.reason, "connection refused" in told.message) == ("HANDLER_DISABLED", True)
-    seeing(api, LACKING, PHOTOS, PHOTOS)
-    told = await refusal(shown_by(api))
-    assert (told.reason, "which n2 has" in told.message) == ("HANDLER_DISABLED", True)
 
 
 @pytest.mark.parametrize(
@@ -175,13 +213,30 @@ async def test_node_that_cannot_look_does_not_say_that_nothing_waits(api, rows):
     [
         ({}, "approvals"),
         ({"dry_run": True, "approvals": [{"name": "photos"}]}, "approvals"),
-        ({"approvals": [{"name": "photos", "token": "first"}, {"name": "other"}]}, "approvals[1].name"),
+        ({"approvals": [{"name": "other"}]}, "approvals[0].name"),
+        ({"approvals": [{"name": "photos"}]}, "approvals[0].token"),
     ],
 )
 async def test_bad_approval_changes_nothing(api, rows, fields, field):
-    rows.excess = EXCESS
-    told = await refusal(api.cleanups.Approve(cleanup_pb2.ApproveRequest(handler="app", **fields)))
-    assert (told.bad_fields, rows.excess) == ([field], EXCESS)
+    survey(api, **EXCESS)
+    with api.untouched():
+        told = await refusal(api.cleanups.Approve(cleanup_pb2.ApproveRequest(handler="app", **fields)))
+    assert told.bad_fields == [field]
+
+
+@pytest.mark.parametrize(
+    ("position", "value"),
+    [(0, "file:/other"), (1, 7), (2, 2**50), (3, -1), (3, 2**70)],
+    ids=["another place", "before a restore", "a survey to come", "negative", "huge"],
+)
+async def test_i19_token_of_no_survey_of_the_place_approves_nothing(api, rows, position, value):
+    survey(api, **EXCESS)
+    (shown,) = await shown_by(api)
+    token = json.loads(shown.token)
+    token[position] = value
+    with api.untouched():
+        told = await refusal(approving(api, [shown, cleanup_pb2.PlaceApproval(name="photos", token=json.dumps(token))]))
+    assert told.bad_fields == ["approvals[1].token"]
 
 
 # -- handler accept ----------------------------------------------------------------------------------------------------
@@ -192,12 +247,9 @@ async def lease(api, path):
     await api.leases.Acquire(lease_pb2.AcquireRequest(resource=path, holder="h", ttl_ms=60_000, cleanup=cleanup))
 
 
-def record(api, place):
-    api.gateway.apply(RecordPlace(place.target, place.handler, place.name, place.location))
-
-
-async def accepting(api, *end_places):
-    request = cleanup_pb2.AcceptStoresRequest(handlers=["app"], end_places=end_places)
+async def accepting(api, *end_places, take_over=frozendict()):
+    take_over = [{"target": target, "rival": rival} for target, rival in take_over.items()]
+    request = cleanup_pb2.AcceptStoresRequest(handlers=["app"], end_places=end_places, take_over=take_over)
     return (await api.cleanups.AcceptStores(request)).handlers[0]
 
 
@@ -215,7 +267,7 @@ async def test_i19_removed_place_is_ended_only_once_it_was_shown(api, rows, plac
     assert [(each.target, each.resources) for each in await places_of(api) if each.removed] == [(TARGET, 1)]
     with api.untouched():
         for allowed in (), ("file:/other",):
-            assert "would end the place /photos/" in (await refusal(accepting(api, *allowed))).message
+            assert "would end references.photos for /photos/" in (await refusal(accepting(api, *allowed))).message
     told = await accepting(api, TARGET)
     assert (told.changed, [(each.location, each.kept) for each in told.ended]) == (True, [("/photos/", 1)])
     machine = api.gateway.machine
@@ -246,23 +298,6 @@ async def test_i19_place_whose_store_is_away_is_not_ended(api, rows):
         assert not (await accepting(api, TARGET)).ended
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        StoreRecord("references.photos", "the declaration photos", "", "after"),
-        StoreRecord("database", "other/app", "sql:app", "", "two", "sql:app"),
-    ],
-)
-@pytest.mark.parametrize("is_noted", [True, False], ids=["running", "rebuilt while disabled"])
-async def test_i19_accept_neither_ends_nor_prevents_a_wait(api, rows, changed, is_noted):
-    if is_noted:
-        rebuild(api, "2")
-    seeing(api, PHOTOS, PHOTOS, PHOTOS, stores=tuple({each.name: each for each in (*STORES, changed)}.values()))
-    assert (await accepting(api)).changed
-    rebuild(api, "2")
-    assert recorded(api).rebuilt_ms
-
-
 async def test_i19_place_is_not_ended_before_the_one_that_replaces_it_is_recorded(api, rows):
     await lease(api, "photos/1.jpg")
     seeing(api, ELSEWHERE, ELSEWHERE, ELSEWHERE)
@@ -286,26 +321,59 @@ async def test_i19_place_that_was_declared_by_mistake_keeps_nothing_of_the_real_
 
 
 @pytest.mark.parametrize(("handler", "name"), [("app", "pics"), ("shop", "photos")])
-async def test_i19_renamed_declaration_takes_over_its_place(api, rows, handler, name):
+async def test_i19_renamed_declaration_ends_only_once_the_new_one_holds_its_place(api, rows, handler, name):
     await lease(api, "photos/1.jpg")
-    rebuild(api, "2")
-    before = recorded(api)
-    renamed = replace(PHOTOS, handler=handler, name=name, is_recorded=False)
-    seeing(api, renamed, renamed, LACKING)
+    renamed = replace(PHOTOS, handler=handler, name=name)
+    seeing(api, renamed, renamed, renamed)
     with api.untouched():
-        assert (await refusal(accepting(api, TARGET))).reason == "STORES_DIFFER"
-    seeing(api, renamed, renamed, renamed, stores=(DATABASE, STATEMENT))
+        assert not (await accepting(api, TARGET)).ended
+    record(api, renamed)
     label = f"handlers.{handler}.references.{name}"
     (warning,) = (await status_of(api)).warnings
-    assert (f"declare it as {label}" in warning, "handler accept app" in warning) == (True, True)
-    assert [(each.renamed_to, each.resources) for each in await places_of(api) if each.removed] == [(label, 0)]
-    with api.untouched():
-        assert (await refusal(accepting(api))).reason == "STORES_DIFFER"
-    told = await accepting(api, TARGET)
-    assert (told.changed, told.ended, told.renamed) == (True, [], ["photos"])
-    assert (recorded(api).handler, recorded(api).name, recorded(api).rebuilt_ms) == (handler, name, before.rebuilt_ms)
+    assert (f"only the rows of {label}" in warning, "handler accept app" in warning) == (True, True)
+    assert [(each.shared_with, each.resources) for each in await places_of(api) if each.removed] == [([label], 0)]
+    assert [(each.name, each.kept) for each in (await accepting(api, TARGET)).ended] == [("photos", 0)]
     machine = api.gateway.machine
+    assert [each.declarations for each in machine.recorded_places()] == [((handler, name),)]
     assert machine.will_be_cleaned(machine.resource("default", "photos/1.jpg"))
+
+
+async def test_shared_place_ends_with_its_last_declaration(api, rows):
+    await lease(api, "photos/1.jpg")
+    record(api, replace(PHOTOS, name="pics"))
+    seeing(api, LACKING, LACKING, LACKING)
+    assert [(each.shared_with, each.resources) for each in await places_of(api)] == [([], 1)] * 2
+    assert [each.kept for each in (await accepting(api, TARGET)).ended] == [0, 1]
+    assert not api.gateway.machine.recorded_places()
+
+
+def overruled(api):
+    return api.gateway.machine.surveys_of(TARGET).overruled
+
+
+async def test_i19_place_is_taken_over_only_from_the_rival_that_was_shown(api, rows):
+    api.gateway.apply(NoteRival(TARGET, RIVAL))
+    assert [each.rival for each in await places_of(api)] == [RIVAL]
+    with api.untouched():
+        assert not (await accepting(api)).changed
+        assert not (await accepting(api, take_over={"file:/other": RIVAL})).changed
+        assert (await refusal(accepting(api, take_over={TARGET: "another"}))).reason == "STORES_DIFFER"
+    assert (await accepting(api, take_over={TARGET: RIVAL})).taken_over == ["/photos/"]
+    assert overruled(api) == RIVAL
+    with api.untouched():
+        assert not (await accepting(api, take_over={TARGET: RIVAL})).changed
+
+
+@pytest.mark.parametrize("change", ["database", "declaration"])
+async def test_i19_call_that_accepts_something_else_takes_nothing_over(api, rows, change):
+    api.gateway.apply(NoteRival(TARGET, RIVAL))
+    if change == "database":
+        copy = StoreRecord("database", "staging/app", "sql:app", "", "two", "sql:app")
+        seeing(api, PHOTOS, PHOTOS, PHOTOS, stores=(copy,))
+    else:
+        record(api, ELSEWHERE)
+    told = await accepting(api, ELSEWHERE.target, take_over={TARGET: RIVAL})
+    assert (told.changed, told.taken_over, overruled(api)) == (True, [], "")
 
 
 async def test_places_behind_one_link_are_told_apart(api, rows):

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import garbagetruck
-from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.references import Holding, PlaceFacts, Standing
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
@@ -33,6 +33,7 @@ from tests.support.orphans import claim
 from tests.support.waiting import eventually
 from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
+from tests.unit.api.declared import SURVEYED
 from tests.unit.api.stand import OnlyFiles, closed, stand
 from tests.unit.cli.running import output_of
 
@@ -56,11 +57,12 @@ class Photos(NoReferences):
     def __init__(self, machine):
         self.machine = machine
         self.holding = Holding()
+        self.summary = SURVEYED
 
     def list_places(self):
         is_recorded = bool(self.machine.recorded_places())
         facts = {"handler": "app", "name": "photos", "location": PLACE, "target": TARGET, "namespace": "default"}
-        return [PlaceFacts(**facts, is_declared=True, is_recorded=is_recorded)]
+        return [PlaceFacts(**facts, is_declared=True, is_recorded=is_recorded, summary=self.summary)]
 
     def find_place_of(self, target):
         return self.list_places()[0] if target.startswith(f"{TARGET}/") else None
@@ -103,7 +105,7 @@ def cleanup(api, key=KEY):
 
 
 def drop(api, key=KEY):
-    """Hand over the entry of a dropped row, as the leader does."""
+    """Hand over a file that has lost its row, as the leader does."""
     (result,) = api.gateway.apply(OrphanDropped("default", f"s3://media/{key}", cleanup(api, key)))
     return result
 
@@ -185,7 +187,12 @@ async def test_i17_object_that_goes_before_the_lease_is_gone(api, name):
 
 @pytest.mark.parametrize(
     ("holding", "expected"),
-    [(Holding(columns=("photos.key",)), "OK"), (Holding(), "GONE"), (None, "OWNER_UNKNOWN")],
+    [
+        (Holding(standing=Standing.NAMED), "OK"),
+        (Holding(standing=Standing.WANTED_BACK), "OK"),
+        (Holding(standing=Standing.DUE), "GONE"),
+        (None, "OWNER_UNKNOWN"),
+    ],
 )
 async def test_i17_claimed_file_is_not_gone_if_a_row_holds_it(api, monkeypatch, holding, expected):
     monkeypatch.setattr(readers, "DECISION_WAIT_S_MAX", 0.05)
@@ -195,6 +202,16 @@ async def test_i17_claimed_file_is_not_gone_if_a_row_holds_it(api, monkeypatch, 
     api.rows.holding = holding
     reason = await Caller(api.channel, "reader").reason("FindOwner", place={"root": "s3://media", "path": KEY})
     assert reason == expected
+
+
+async def test_i17_claimed_file_is_not_gone_before_the_first_survey(api):
+    """A leader of the previous release claims a file before it asks the rows."""
+    drop(api)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
+    claim(api, URL)
+    api.rows.summary = None
+    reason = await Caller(api.channel, "reader").reason("FindOwner", place={"root": "s3://media", "path": KEY})
+    assert reason == "OWNER_UNKNOWN"
 
 
 async def test_i17_file_that_is_claimed_while_its_store_is_asked_is_gone(api):
@@ -346,34 +363,26 @@ async def upload(api, key=KEY):
 @pytest.mark.parametrize(
     ("name", "expected"), [("partner", "leased"), ("guest", "NOT_PROTECTED"), ("narrow", "NOT_PROTECTED")]
 )
-async def test_upload_that_a_row_holds_is_read_as_after_its_grace(api, name, expected):
+async def test_upload_is_read_as_after_its_grace_without_any_survey(api, name, expected):
     await upload(api)
-    api.rows.holding = Holding(columns=("photos.key",))
+    api.rows.holding = None
     assert (await outcome(getattr(api, name).use(URL))).startswith(expected)
     assert api.gateway.machine.will_be_cleaned(owner(api))
 
 
-@pytest.mark.parametrize("holding", [Holding(), Holding(pending_columns=("photos.key",)), None])
-async def test_upload_that_no_row_holds_stays_closed_to_other_tenants(api, holding):
+async def test_upload_stays_closed_to_a_tenant_that_may_not_read_the_place(api):
     await upload(api)
-    api.rows.holding = holding
-    asked = {"resource": URL, "holder": "partner", "ttl_ms": 10_000, "namespace": "team"}
-    for name, reason in (("partner", "TARGET_IN_USE"), ("guest", "PERMISSION_DENIED")):
-        place = {"root": "s3://media", "path": KEY}
-        found = await Caller(api.channel, name).reason("FindOwner", place=place, namespace="team")
-        assert found == (reason if holding else "OWNER_UNKNOWN")
-    assert await Caller(api.channel, "partner").reason("Acquire", existing=True, **asked) == "RESOURCE_NOT_FOUND"
-    await Caller(api.channel, "partner")("Acquire", lost_generation=77, **asked)
+    asked = {"resource": URL, "holder": "guest", "ttl_ms": 10_000, "namespace": "team"}
+    assert await Caller(api.channel, "guest").reason("Acquire", existing=True, **asked) == "RESOURCE_NOT_FOUND"
+    await Caller(api.channel, "guest")("Acquire", lost_generation=77, **asked)
     assert api.gateway.machine.resource("team", URL).cleanup is None
 
 
 async def test_ticket_of_a_reader_beside_an_upload_outlasts_the_row(api):
     key = "ours/photos/named.jpg"
     await upload(api, key)
-    api.rows.holding = Holding(columns=("photos.key",))
     async with api.partner.use(f"s3://media/{key}") as photo:
         ticket = await photo.hand_over("1h")
-    api.rows.holding = Holding()
     assert await outcome(api.guest.use(ticket)) == "leased"
 
 
@@ -691,15 +700,12 @@ async def test_i19_reader_of_another_namespace_does_not_stop_a_hold(api, is_read
 
 
 @pytest.mark.parametrize("namespace", ["default", "team"])
-async def test_upload_is_held_by_its_path_once_a_row_holds_it(api, namespace):
+async def test_upload_is_held_by_its_path_without_any_survey(api, namespace):
     await upload(api)
+    api.rows.holding = None
     resources = api.admin.in_namespace(namespace).resources
-    with pytest.raises(garbagetruck.ResourceNotFound, match="app/upload"):
-        await resources.hold(URL, reason="a lawsuit")
-    api.rows.holding = Holding(columns=("photos.key",))
     hold_id = await resources.hold(URL, reason="a lawsuit")
     assert api.gateway.machine.is_held(cleanup(api).target)
-    api.rows.holding = None
     await resources.unhold(URL, hold_id)
     assert not api.gateway.machine.is_held(cleanup(api).target)
     assert api.gateway.machine.will_be_cleaned(owner(api))

@@ -1,6 +1,7 @@
 """What `explain`, predictions, operators' commands, the console and `scan` say of a file in a place."""
 
 import asyncio
+import dataclasses
 import json
 import socket
 from contextlib import nullcontext
@@ -8,7 +9,7 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.base.references import Holding, Outlook, PlaceFacts
+from garbagetruck.base.references import Amount, Holding, PlaceFacts, Standing, Summary
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.gateway import Presence
@@ -29,41 +30,47 @@ PLACE = PlaceFacts(
     is_declared=True,
     is_recorded=True,
     namespace="default",
+    summary=Summary(began_ms=0, ended_ms=1),
 )
 HOLDINGS = {
-    "row": Holding(columns=("photos.key", "avatars.key")),
-    "undo": Holding(undo_left_ms=2 * DAY_MS),
-    "over": Holding(undo_left_ms=0),
-    "excess": Holding(undo_left_ms=0, awaits_approval=True),
-    "default": Holding(is_excepted=True),
-    "pending": Holding(pending_columns=("photos.key",)),
-    "gone": Holding(has_tombstone=True),
+    "row": Holding(standing=Standing.NAMED, column="photos.key"),
+    "draft": Holding(standing=Standing.MENTIONED, column="posts.body"),
+    "maybe": Holding(standing=Standing.HELD),
+    "default": Holding(standing=Standing.EXCEPTED),
+    "linked": Holding(standing=Standing.LINKED),
+    "undo": Holding(standing=Standing.WAITING, goes_ms=2 * DAY_MS),
+    "unsearched": Holding(standing=Standing.WAITING, goes_ms=-1),
+    "over": Holding(standing=Standing.DUE, goes_ms=0),
+    "excess": Holding(standing=Standing.EXCESS, goes_ms=0),
+    "read": Holding(standing=Standing.LEASED),
+    "kept": Holding(standing=Standing.KEPT),
+    "newest": Holding(standing=Standing.UNCONFIRMED),
+    "gone": Holding(standing=Standing.GONE),
+    "wanted": Holding(standing=Standing.WANTED_BACK, column="photos.key"),
+    "unseen": Holding(),
 }
-HELD = ["default", "excess", "over", "row", "undo"]
+"""Any other file was never named."""
+HELD = ["default", "draft", "linked", "maybe", "row"]
 ASKED = "the database is asked first"
 
 
 class OnePlace(NoReferences):
-    """The place `/srv/p/`, whose database has `HOLDINGS`."""
+    """The place `/srv/p/`, whose last survey has found `HOLDINGS`."""
 
     def __init__(self):
+        self.facts = PLACE
         self.problem = ""
         self.hangs = False
         self.questions = []
 
     def list_places(self):
-        return [PLACE]
+        return [self.facts]
 
     def find_place_of(self, target):
-        return PLACE if target.startswith(f"{PLACE.target}/") else None
+        return self.facts if target.startswith(f"{PLACE.target}/") else None
 
     def find_place_within(self, target):
-        return PLACE if f"{PLACE.target}/".startswith(f"{target}/") else None
-
-    async def look_ahead(self, handler, name, within_ms):
-        if self.problem:
-            raise RowsUnavailable("app", self.problem)
-        return Outlook(files=1, awaiting_approval=2, paths=("undo",)) if within_ms > 2 * DAY_MS else Outlook()
+        return self.facts if f"{PLACE.target}/".startswith(f"{target}/") else None
 
     async def look_up(self, targets):
         self.questions.append(targets)
@@ -71,7 +78,8 @@ class OnePlace(NoReferences):
             await asyncio.Event().wait()
         if self.problem:
             raise RowsUnavailable("app", self.problem)
-        return {each: HOLDINGS.get(each.removeprefix(f"{PLACE.target}/"), Holding()) for each in targets}
+        other = Holding(standing=Standing.NEVER_NAMED)
+        return {each: HOLDINGS.get(each.removeprefix(f"{PLACE.target}/"), other) for each in targets}
 
 
 @pytest.fixture
@@ -93,14 +101,22 @@ async def orphan(site, name, *paths):
 @pytest.mark.parametrize(
     ("name", "words", "typed"),
     [
-        ("row", "refers to it in photos.key and avatars.key", {"columns": ["photos.key", "avatars.key"]}),
-        ("undo", "its undo window lasts for 2d more", {"undo_left_ms": 2 * DAY_MS}),
-        ("over", "its undo window is over, so the leader hands it over", {"undo_left_ms": 0}),
-        ("excess", "until `handler approve app`", {"awaits_approval": True}),
+        ("row", "refers to it in photos.key", {"columns": ["photos.key"], "standing": "named"}),
+        ("draft", "it is mentioned in posts.body", {"columns": [], "mentioned_in": "posts.body"}),
+        ("maybe", "may mean it", {}),
         ("default", "`except`", {"is_excepted": True}),
-        ("pending", "only a pending row names it", {"pending_columns": ["photos.key"]}),
-        ("gone", "it was deleted, and a tombstone", {"has_tombstone": True}),
-        ("stray", "nobody will delete it", {"undo_left_ms": None, "problem": None}),
+        ("linked", "a symbolic link", {}),
+        ("undo", "handed over for cleanup in about", {"standing": "waiting"}),
+        ("unsearched", "after the next search", {"undo_left_ms": 0}),
+        ("over", "its undo window is over", {"undo_left_ms": 0}),
+        ("excess", "waits for `handler approve app`", {"awaits_approval": True}),
+        ("read", "protected it at the last survey", {}),
+        ("kept", "it was kept", {}),
+        ("newest", "until a row names a newer file", {}),
+        ("gone", "comes back if a row names it", {}),
+        ("wanted", "`handler approve app` brings it back", {"awaits_approval": True}),
+        ("unseen", "the last survey has not seen it", {}),
+        ("stray", "no survey has seen a row name it", {"undo_left_ms": None, "problem": None}),
     ],
 )
 async def test_explain_says_what_holds_an_untracked_file(site, name, words, typed):
@@ -114,11 +130,10 @@ async def test_explain_says_what_holds_an_untracked_file(site, name, words, type
 @pytest.mark.parametrize(
     ("name", "presence", "words"),
     [
-        ("stray", Presence.FILE, "no row refers to it, so nobody will delete it"),
         ("stray", Presence.ABSENT, "there is no such file"),
         ("stray", Presence.FOLDER, "no folder in or around that place is deleted"),
-        ("gone", Presence.FILE, "the file exists, and nobody will delete it, but a tombstone"),
-        ("row", Presence.ABSENT, "but the file does not exist"),
+        ("gone", Presence.FILE, "the file exists again"),
+        ("row", Presence.ABSENT, "refers to it in photos.key, but there is no such file"),
     ],
 )
 async def test_explain_also_asks_the_store(site, monkeypatch, name, presence, words):
@@ -136,22 +151,37 @@ async def test_a_file_outside_places_is_explained_as_before(site):
     assert not site.place.questions
 
 
-async def test_explain_says_why_the_database_cannot_be_asked(site, monkeypatch):
+async def test_explain_says_why_no_survey_can_be_read(site, monkeypatch):
     site.place.problem = "the connection was refused"
     story = await fields(site.api, "resource explain /srv/p/row")
     assert story["rows"][0]["problem"] == "the connection was refused"
-    assert "cannot be asked: the connection was refused" in story["summary"]
+    assert "is not known: the connection was refused" in story["summary"]
     site.place.hangs = True
     monkeypatch.setattr(rows, "TIMEOUT_SHARE", 0.001)
     assert "has not answered within" in await output_of(site.api, "resource explain /srv/p/row")
 
 
+async def test_place_without_a_survey_is_not_said_to_have_no_rows(site):
+    site.place.facts = dataclasses.replace(PLACE, summary=None)
+    assert (await fields(site.api, "resource explain /srv/p/row"))["rows"][0]["problem"] == rows.NO_SURVEY
+    assert (await fields(site.api, "cleanup preview"))["places"][0]["problem"] == rows.NO_SURVEY
+    assert (await refusal(inspect(site, "srv/p/stray"))).reason == "HANDLER_DISABLED"
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [({"problem": "no right"}, "no right"), ({"summary": replace(PLACE.summary, has_more_missing=True)}, "many more")],
+)
+async def test_file_in_a_blocked_place_is_not_just_said_to_go(site, change, words):
+    site.place.facts = dataclasses.replace(PLACE, **change)
+    for line in "resource explain /srv/p/undo", "cleanup preview":
+        assert f"is cleaned for now: {words}" in await output_of(site.api, line)
+
+
 async def test_a_tracked_file_has_its_rows_by_name_and_by_path(site):
     await orphan(site, "photo", "srv/p/row")
-    await orphan(site, "draft", "srv/p/pending")
     for text in "photo", "/srv/p/row":
         assert "a row refers to it" in await output_of(site.api, f"resource explain {text}")
-    assert "and is deleted with it" in await output_of(site.api, "resource explain draft")
     page = await site.get("/r/default/photo")
     assert "Rows decide when it goes" in page.text
     assert "photos.key" in page.text
@@ -162,7 +192,7 @@ async def test_a_kept_file_outlives_its_row(site):
     await Caller(site.api.channel)("Release", lease_id=lease.id, keep_resource=True)
     said = await output_of(site.api, "resource explain /srv/p/undo")
     assert "a kept file outlives its row" in said
-    assert "undo window" not in said
+    assert "handed over" not in said
 
 
 async def protect(site, path, monkeypatch):
@@ -257,22 +287,22 @@ async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
     assert (await site.get("/resources")).text.count(ASKED) == 1
 
 
-async def test_another_spelling_is_not_said_to_refer_to_the_file(site, monkeypatch):
-    monkeypatch.setitem(HOLDINGS, "other", Holding(columns=("photos.key",), is_inexact=True))
-    said = await output_of(site.api, "resource explain /srv/p/other")
-    assert "a row in photos.key has another spelling" in said
-    assert "refers to it" not in said
-
-
-async def test_the_preview_counts_what_deleted_rows_hand_over(site):
+async def test_the_preview_counts_the_files_that_go_in_time(site):
     await add_namespace(site, "media")
+    now_ms = site.machine.clock_ms
+    summary = replace(
+        PLACE.summary,
+        amounts={Standing.WAITING: Amount(2, 0), Standing.EXCESS: Amount(5, 0)},
+        examples={Standing.WAITING: ["undo", "later"]},
+        going=[(now_ms + 2 * DAY_MS, 1), (now_ms + 4 * DAY_MS, 1)],
+    )
+    site.place.facts = dataclasses.replace(PLACE, summary=summary)
     (place,) = (await fields(site.api, "cleanup preview --within 3d -A"))["places"]
-    assert (place["files"], place["awaiting_approval"], place["examples"]) == (1, 2, ["/srv/p/undo"])
+    assert (place["files"], place["awaiting_approval"], place["examples"]) == (1, 5, ["/srv/p/undo"])
     assert "places" not in await fields(site.api, "cleanup preview -n media")
-    assert "no deleted row hands a file over" in await output_of(site.api, "cleanup preview")
-    assert "deleted rows hand over 1 file" in (await site.get("/cleanups?view=coming&within=3d")).text
-    site.place.problem = "the connection was refused"
-    assert "left out, because the database cannot be asked" in await output_of(site.api, "cleanup preview")
+    assert "0 files without rows" in await output_of(site.api, "cleanup preview")
+    assert "1 file without rows" in (await site.get("/cleanups?view=coming&within=3d")).text
+    assert not site.place.questions
 
 
 async def test_a_folder_around_a_place_is_not_said_to_go(site):
@@ -305,6 +335,18 @@ async def test_forgetting_is_not_said_to_protect_a_file(site):
     assert "is still deleted after its last row has gone" in said
 
 
+@pytest.mark.parametrize(("name", "is_kept"), [("row", False), ("draft", True), ("unseen", True), ("unreadable", True)])
+async def test_i21_job_keeps_an_earlier_file_unless_a_row_is_known_to_name_it(site, monkeypatch, name, is_kept):
+    async def is_target_there(_cleanup):
+        return True
+
+    monkeypatch.setattr(site.api.backend.cleanups, "is_target_there", is_target_there)
+    site.api.gateway.apply(RecordPlace(PLACE.target, PLACE.handler, PLACE.name, PLACE.location))
+    site.place.problem = "the store is away" if name == "unreadable" else ""
+    await Caller(site.api.channel).acquire("job", cleanup=file(f"srv/p/{name}"), keep_resource=True)
+    assert site.machine.is_kept(f"file:/srv/p/{name}") == is_kept
+
+
 # -- Scanning ----------------------------------------------------------------------------------------------------------
 
 
@@ -313,13 +355,14 @@ async def inspect(site, *paths):
     return await site.api.resources.InspectTargets(request)
 
 
-async def test_an_older_scan_takes_what_rows_hold_as_kept(site):
-    answer = await inspect(site, *(f"srv/p/{each}" for each in HELD), "srv/p/pending", "srv/other", "srv", "srv/p")
+async def test_i19_only_a_file_that_a_survey_has_found_without_rows_is_untracked(site):
+    spared = [*HELD, "undo", "over", "excess", "unseen"]
+    answer = await inspect(site, *(f"srv/p/{each}" for each in spared), "srv/p/stray", "srv/other", "srv", "srv/p")
     names = [resource_pb2.Standing.Name(each).removeprefix("STANDING_") for each in answer.standings]
-    assert names == ["KEPT"] * len(HELD) + ["UNTRACKED"] * 2 + ["INVALID"] * 2
+    assert names == ["KEPT"] * len(spared) + ["UNTRACKED"] * 2 + ["INVALID"] * 2
 
 
-async def test_a_request_asks_the_database_once(site):
+async def test_a_request_reads_the_survey_once(site):
     await inspect(site, *(f"srv/p/{each}" for each in range(1_000)))
     assert list(map(len, site.place.questions)) == [1_000]
 
@@ -383,7 +426,7 @@ async def test_a_scan_distrusts_a_place_in_which_rows_hold_little(site, tmp_path
     assert "--allow majority" in (await scan(site, tmp_path, ["srv/p/a", "srv/p/b", "srv/p/row"], exits=5)).stderr
 
 
-async def test_a_scan_fails_if_the_database_cannot_be_asked(site, tmp_path):
+async def test_a_scan_fails_if_no_survey_can_be_read(site, tmp_path):
     site.place.problem = "the connection was refused"
     ran = await scan(site, tmp_path, ["srv/p/stray"], "--timeout 1s", exits=3)
     assert "the connection was refused" in ran.stderr
