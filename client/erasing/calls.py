@@ -207,6 +207,9 @@ class Erasing:
             namespace=erasure.namespace, resource=erasure.resource, id=erasure.id, wait_ms=round(wait_s * MS_PER_S)
         )
         answer = await self._caller.connection.poll(lambda stubs: stubs.erasure.GetErasure, request, within_s=within_s)
+        mentions = {each.target: each.mention for each in erasure.targets}  # Only the answer of `Erase` has them.
+        for each in answer.erasure.targets:
+            each.mention = mentions.get(each.target, "")
         return record_from_message(Erasure, answer.erasure)
 
 

@@ -163,6 +163,7 @@ async function mark(thread, request, deadline) {
  */
 async function waitUntilErased(thread, marked, deadline) {
   const { namespace, resource, id } = marked;
+  const mentions = new Map(marked.targets.map((each) => [each.target, each.mention])); // only `Erase` answers with them
   let erasure = marked;
   /** @type {ClientError | undefined} */
   let failure;
@@ -172,6 +173,7 @@ async function waitUntilErased(thread, marked, deadline) {
     const waitMs = Math.ceil(Math.min(POLL_MS_MAX, deadline - askedAt));
     try {
       erasure = await send(thread, "GetErasure", { namespace, resource, id, waitMs }, { deadline, waitMs });
+      for (const each of erasure.targets) each.mention = mentions.get(each.target) ?? "";
       failure = undefined;
     } catch (error) {
       failure = /** @type {ClientError} */ (error);

@@ -332,7 +332,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         cleanups=cleanups, next_page_token=pages.next_page_token(request, after), with_timers=request.with_timers
     )
     if request.with_timers and not (request.page_token or request.labels):
-        response.places.extend(preview_places(call, request.within_ms))
+        response.places.extend(preview_places(call, until_ms))
     return response
 
 

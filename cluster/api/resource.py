@@ -177,7 +177,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         if found is not None and is_location(name):
             _add_meaning_as_path(response, call, name, found)
     if subjects:
-        _add_rows(response, [await rows.explain_subject(call, each) for each in subjects])
+        _add_rows(response, [await rows.explain_subject(call, each, view.clock_ms) for each in subjects])
     return response
 
 
@@ -200,11 +200,11 @@ def _find_subjects_of_rows(
 
 
 def _describe_unseen_tracking(subject: rows.Subject) -> str:
-    """Say what the cluster knows of a file in a place, of which the caller sees no resource and no keep."""
+    """Say what the cluster knows of a file in a place, of which the caller sees no resource and no keep, or ""."""
     if subject.tracking is rows.Tracking.KEPT:
         return "it was kept"
     if subject.tracking is rows.Tracking.UNTRACKED:
-        return "no resource tracks it"
+        return ""
     return "a resource that you may not see tracks it"
 
 
@@ -216,6 +216,7 @@ def _add_rows(response: resource_pb2.ExplainResponse, found: Sequence[resource_p
     for each in found:
         if each.description not in response.summary:  # A prediction already says that a folder stays.
             response.summary += f"; {each.target}: {each.description}" if is_one_of_several else f"; {each.description}"
+    response.summary = response.summary.removeprefix("; ")
 
 
 def _add_meaning_as_path(response: resource_pb2.ExplainResponse, call: Call, name: str, found: owners.Finding) -> None:

@@ -76,7 +76,7 @@ def cluster_status(
         nodes=_build_node_messages(call, members, statuses),
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
-        places=places.build_place_messages(),
+        places=places.build_place_messages(view.clock_ms),
         feature_level=view.machine.feature_level,
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )

@@ -94,10 +94,10 @@ async def _add_places(call: Call, handlers: Iterable[cleanup_pb2.Handler]) -> It
         return handlers
     members = call.node.machine.members()
     statuses = await fetch_all_statuses(call, members)
-    machine = (await call.read()).machine
-    report = PlaceReport(machine, members, statuses, call.node.gateway.header().leader_id)
+    view = await call.read()
+    report = PlaceReport(view.machine, members, statuses, call.node.gateway.header().leader_id)
     by_name = {each.name: each for each in handlers}
-    for place in report.build_place_messages():
+    for place in report.build_place_messages(view.clock_ms):
         by_name.setdefault(place.handler, cleanup_pb2.Handler(name=place.handler)).places.append(place)
     return [by_name[name] for name in sorted(by_name)]
 

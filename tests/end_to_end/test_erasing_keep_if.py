@@ -3,9 +3,7 @@
 import asyncio
 import secrets
 import tomllib
-from concurrent.futures import ThreadPoolExecutor
 
-import asyncpg
 import pytest
 import tomlkit
 
@@ -14,7 +12,7 @@ from garbagetruck import Cleanup
 from garbagetruck.client.records.overview import CleanupSettings
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster
-from tests.support.references import CLEANER, HANDLER, OWNER, TABLES, create_database, postgres_server
+from tests.support.references import CLEANER, HANDLER, create_database, postgres_server
 from tests.support.waiting import until
 
 UPLOADS = f"""

@@ -42,13 +42,14 @@ def explain(site, file):
 
 
 def list_copies(site, file):
-    return [each for each in site.root.rglob("*") if each.name == file.name]
+    entries = site.line.json(f"trash list --root {site.root}")["entries"]
+    return [each for each in entries if each["path"].endswith(file.name)]
 
 
 @pytest.mark.parametrize("flags", ["--yes", "--dry-run"])
 def test_i20_row_that_no_survey_has_seen_refuses_an_erasure(site, flags):
     file = site.upload()
-    with pytest.raises(garbagetruck.TargetInUse, match="a row refers to .* in photos.key") as raised:
+    with pytest.raises(garbagetruck.TargetInUse, match=r"a row refers to .* in photos.key") as raised:
         site.truck.erase(file, reason="request 7")
     assert raised.value.metadata["column"] == "photos.key"
     assert "photos.key" in "".join(site.line(f"erase --reason x {flags}", str(file), exits=5))
@@ -59,7 +60,7 @@ def test_i20_row_that_no_survey_has_seen_refuses_an_erasure(site, flags):
 
 def test_i20_erasure_waits_for_no_survey_and_no_undo_window(site, photo):
     site.drop(photo)
-    assert "wait" not in "".join(site.line("erase --reason test --dry-run", str(photo)))
+    assert "would be erased" in site.line("erase --reason test --dry-run", str(photo))[0]
     erase(site, photo)
     erase(site, photo)
 
@@ -74,7 +75,7 @@ def test_i20_except_refuses_an_erasure(site):
 def test_i20_database_that_cannot_be_asked_is_no_yes(site, photo):
     site.drop(photo)
     site.run("ALTER TABLE photos RENAME TO pictures")
-    with pytest.raises(garbagetruck.Unavailable, match="nothing was marked.* photos"):
+    with pytest.raises(garbagetruck.Unavailable, match=r"nothing was marked.* photos"):
         site.truck.erase(photo, reason="request 7", timeout=1)
     site.run("ALTER TABLE pictures RENAME TO photos")
     site.advance("1h")

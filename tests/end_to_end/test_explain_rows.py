@@ -2,6 +2,7 @@
 
 import pytest
 
+import garbagetruck
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from tests.support.skipping import *  # noqa: F403 - fixtures
 
@@ -25,13 +26,13 @@ def test_explain_and_scan_say_what_holds_each_file(site):
     site.advance("2d")
     unseen = site.write("unseen")
     assert "a row refers to it in photos.key" in explain(site, named)
-    assert "handed over for cleanup in about 5d" in explain(site, dropped)
+    assert "due for deletion in about 5d" in explain(site, dropped)
     assert "mentioned in posts.body" in explain(site, draft)
     assert "`except`" in explain(site, default)
     assert "no survey has seen a row name it" in explain(site, stray)
     assert "has not seen it" in explain(site, unseen)
     assert "there is no such file" in explain(site, site.media / "typo")
-    report = site.line.json("scan --older-than 0s --cleanup file:path={name} --folder", str(site.root))
+    report = site.line.json(f"scan --older-than 0s --cleanup file:path={{name}} --folder {site.root}")
     assert report["unexplained"]["samples"] == ["media/stray"]
     survey = site.truck.status().places[0].survey
     assert (survey.held.files, survey.waiting.files, survey.never_named.files) == (3, 1, 1)
@@ -54,17 +55,20 @@ def test_file_goes_when_explain_and_the_preview_have_said(site):
     assert "comes back if a row names it" in explain(site, first)
 
 
-def test_i19_file_that_has_come_back_is_read_as_before(site):
+def test_i19_file_that_has_come_back_is_read_as_before(declare):
+    site = declare(undo_window="1m")
     with site.truck.temp_file(site.media) as upload:
         file = upload.path
         site.save(file)
-        ticket = upload.hand_over("1h")
-    site.advance("2h")
+        ticket = upload.hand_over("1m")
+    site.advance("2m")
     site.drop(file)
-    site.advance("8d")
+    site.advance("2m")
     assert not file.exists()
+    with pytest.raises(garbagetruck.Gone, match="is gone"), site.truck.use(ticket):
+        pass
     site.save(file)
-    site.advance("1h")
+    site.advance("1m")
     assert "the file exists again: a row refers to it" in explain(site, file)
     for named in ticket, file:
         with site.truck.use(named) as read:

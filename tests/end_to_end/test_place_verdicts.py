@@ -25,7 +25,9 @@ def dead_letter(site, file):
     folder.mkdir()
     site.upload()
     site.advance("1m")
-    site.truck.release(site.truck.acquire("job", ttl="1h", cleanup=[Cleanup("file", path=each) for each in (folder, file)]))
+    site.truck.release(
+        site.truck.acquire("job", ttl="1h", cleanup=[Cleanup("file", path=each) for each in (folder, file)])
+    )
     site.advance("1m")
     newer = site.upload()
     site.advance("2h")
@@ -52,7 +54,8 @@ def test_giving_up_warns_that_the_file_still_follows_its_row(site, file, dead_le
     assert not file.exists()
 
 
-def test_folder_that_a_lease_passes_off_as_a_file_is_not_deleted(site):
+def test_folder_that_a_lease_passes_off_as_a_file_is_not_deleted(site, garbagetruck_cluster):
+    garbagetruck_cluster.handle("file", **site.handlers()["file"], directories=True)
     lease = site.truck.acquire("job", ttl="1h", cleanup=Cleanup("file", path=site.media / "2027"))
     file = site.upload("2027/1.jpg")
     site.truck.release(lease)

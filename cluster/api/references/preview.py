@@ -11,10 +11,10 @@ from garbagetruck.cluster.api.references import rows
 from garbagetruck.v1 import cleanup_pb2
 
 
-def preview_places(call: Call, within_ms: int) -> list[cleanup_pb2.PlacePreview]:
+def preview_places(call: Call, until_ms: int) -> list[cleanup_pb2.PlacePreview]:
     """Return the preview of each place whose files are cleaned in the call's namespace."""
     places = {each.target: each for each in call.node.references.list_places() if _is_shown(call, each)}
-    return [_preview_place(each, call.node.machine.clock_ms + within_ms) for each in places.values()]
+    return [_preview_place(each, until_ms) for each in places.values()]
 
 
 def _is_shown(call: Call, place: PlaceFacts) -> bool:
@@ -34,7 +34,7 @@ def _preview_place(place: PlaceFacts, until_ms: int) -> cleanup_pb2.PlacePreview
     files = sum(count for at_ms, count in summary.going if at_ms <= until_ms)
     due = summary.add_up(Standing.DUE).files
     excess = summary.add_up(Standing.EXCESS).files
-    description = f"{counted(files, 'file')} without rows will be handed over for cleanup in that time"
+    description = f"{counted(files, 'file')} without rows will be due for deletion in that time"
     if due:
         description += f", of which {due:,} may be among the cleanups already"
     if excess and place.awaits_approval:

@@ -146,18 +146,18 @@ class PlaceReport:
 
     # -- For `handler list` and `status` ----------------------------------------------------------------------------
 
-    def build_place_messages(self) -> list[cleanup_pb2.HandlerPlace]:
+    def build_place_messages(self, clock_ms: int) -> list[cleanup_pb2.HandlerPlace]:
         """Return a message for each declaration that is recorded or that a node has, ordered by handler and name."""
         places = {_identify(each): each for each in (*self._recorded.values(), *self._everywhere)}
         places |= {_identify(each): each for each in self._declared.get(self._leader_id, ())}
         blocking = {_identify(each.place): each.text for each in reversed(self.list_problems()) if each.blocks_place}
         of_target = {target: text for (_, _, target), text in blocking.items() if target}
         return [
-            self._build_place_message(places[key], blocking.get(key) or of_target.get(places[key].target, ""))
+            self._build_place_message(places[key], blocking.get(key) or of_target.get(places[key].target, ""), clock_ms)
             for key in sorted(places)
         ]
 
-    def _build_place_message(self, place: PlaceFacts, blocked_because: str) -> cleanup_pb2.HandlerPlace:
+    def _build_place_message(self, place: PlaceFacts, blocked_because: str, clock_ms: int) -> cleanup_pb2.HandlerPlace:
         message = cleanup_pb2.HandlerPlace(
             handler=place.handler,
             name=place.name,
@@ -174,7 +174,7 @@ class PlaceReport:
         message.rival = recorded.rival
         message.needs_approval = recorded.awaits_approval
         if summary := recorded.summary:
-            message.survey.CopyFrom(build_survey_message(summary, self._machine))
+            message.survey.CopyFrom(build_survey_message(summary, self._machine, clock_ms))
             message.entries = summary.add_up(*GROUPS["waiting"]).files
         if summary and recorded.awaits_approval:
             message.awaiting_approval = summary.add_up(Standing.EXCESS, Standing.WANTED_BACK).files

@@ -41,7 +41,7 @@ _FATES = frozendict(
         Standing.KEPT: "no row names it, but it was kept, or no cleanup can name it, so it stays",
         Standing.NEVER_NAMED: "no survey has seen a row name it, so it stays",
         Standing.UNCONFIRMED: "no survey has seen a row name it, so it stays until a row names a newer file",
-        Standing.WAITING: "no row names it, so it is handed over for cleanup {when}, unless a row needs it by then",
+        Standing.WAITING: "no row names it, so it is due for deletion {when}, unless a row needs it by then",
         Standing.EXCESS: "no row names it, but more files have lost their rows than `rows_max` allows, so it waits for {approve}",
         Standing.DUE: "no row names it, and its undo window is over, so it is cleaned",
         Standing.GONE: "it was deleted, and comes back if a row names it while the store has a copy",
@@ -138,7 +138,7 @@ async def inspect_file(call: Call, subject: Subject) -> Presence:
     return await row_files.inspect(call, file) if file and is_same else Presence.UNKNOWN
 
 
-async def explain_subject(call: Call, subject: Subject) -> resource_pb2.FileRows:
+async def explain_subject(call: Call, subject: Subject, clock_ms: int) -> resource_pb2.FileRows:
     place = subject.place
     presence = await inspect_file(call, subject)
     message = resource_pb2.FileRows(target=subject.target, place=place.location, handler=place.handler, name=place.name)
@@ -165,16 +165,15 @@ async def explain_subject(call: Call, subject: Subject) -> resource_pb2.FileRows
     message.is_excepted = holding.standing is Standing.EXCEPTED
     if subject.tracking not in (Tracking.KEPT, Tracking.TO_BE_ERASED):
         message.awaits_approval = holding.standing in (Standing.EXCESS, Standing.WANTED_BACK)
-        _add_time_of_going(message, holding, machine)
+        _add_time_of_going(message, holding, clock_ms, machine.time_of_day(clock_ms))
     message.description = describe_file(subject, holding, presence, _describe_time_of_going(message))
     return message
 
 
-def _add_time_of_going(message: resource_pb2.FileRows, holding: Holding, machine: Machine) -> None:
+def _add_time_of_going(message: resource_pb2.FileRows, holding: Holding, clock_ms: int, now_wall_ms: int) -> None:
     if holding.goes_ms is None:
         return
-    message.undo_left_ms = 0 if holding.standing is Standing.DUE else max(0, holding.goes_ms - machine.clock_ms)
-    now_wall_ms = machine.time_of_day(machine.clock_ms)
+    message.undo_left_ms = 0 if holding.standing is Standing.DUE else max(0, holding.goes_ms - clock_ms)
     if message.undo_left_ms and now_wall_ms:
         message.undo_until_wall_ms = now_wall_ms + message.undo_left_ms
 
@@ -187,6 +186,8 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, when: 
     standing = holding.standing
     if subject.tracking in (Tracking.KEPT, Tracking.TO_BE_ERASED):
         return _describe_file_beyond_surveys(subject, holding)
+    if presence is Presence.ABSENT and standing is Standing.DUE and subject.was_cleaned:
+        standing = Standing.GONE
     if presence is Presence.ABSENT and standing not in _DELETED:
         if subject.was_cleaned:
             return "the file does not exist any more"

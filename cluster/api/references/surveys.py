@@ -5,14 +5,14 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.v1 import cleanup_pb2
 
 
-def build_survey_message(summary: Summary, machine: Machine) -> cleanup_pb2.PlaceSurvey:
+def build_survey_message(summary: Summary, machine: Machine, clock_ms: int) -> cleanup_pb2.PlaceSurvey:
     def count(*standings: Standing) -> cleanup_pb2.FileCount:
         amount = summary.add_up(*standings)
         return cleanup_pb2.FileCount(files=amount.files, size_bytes=amount.size_bytes)
 
     return cleanup_pb2.PlaceSurvey(
         ended_wall_ms=machine.time_of_day(summary.ended_ms),
-        age_ms=max(0, machine.clock_ms - summary.ended_ms),
+        age_ms=max(0, clock_ms - summary.ended_ms),
         took_ms=summary.took_ms,
         held=count(*GROUPS["held"]),
         waiting=count(*GROUPS["waiting"]),
@@ -22,5 +22,5 @@ def build_survey_message(summary: Summary, machine: Machine) -> cleanup_pb2.Plac
         missing=summary.missing,
         skipped=summary.skipped,
         mentioning=summary.mentioning,
-        next_going_in_ms=max(0, summary.going[0][0] - machine.clock_ms) if summary.going else None,
+        next_going_in_ms=max(0, summary.going[0][0] - clock_ms) if summary.going else None,
     )

@@ -69,7 +69,7 @@ def survey(api, files=frozendict(), **found):
     amounts = {standing: Amount(count, 10 * count) for standing, count in files.items()}
     summary = Summary(began_ms=now_ms - 250, ended_ms=now_ms, amounts=amounts, **found)
     previous = api.gateway.machine.surveys_of(TARGET).serial
-    noting = NoteSurvey(TARGET, previous, str(now_ms), summary.missing, msgspec.json.encode(summary))
+    noting = NoteSurvey(TARGET, "file", previous, str(now_ms), summary.missing, msgspec.json.encode(summary).decode())
     (outcome,) = api.gateway.apply(noting, at_ms=now_ms)
     assert not isinstance(outcome, Refused), outcome
     return summary

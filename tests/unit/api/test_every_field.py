@@ -164,7 +164,7 @@ async def test_every_malformed_field_is_refused_with_path(api: Stand, method: Me
         elif way[0] == "items":
             expected = path.replace("items.", "items[0].")
         expected = expected.replace("cleanups.", "cleanups[0].").replace("answers.", "answers[0].")
-        expected = expected.replace("approvals.", "approvals[0].")
+        expected = expected.replace("approvals.", "approvals[0].").replace("take_over.", "take_over[0].")
         with api.untouched():
             try:
                 told = await ask(api, method, request.SerializeToString())

@@ -106,7 +106,7 @@ async def orphan(site, name, *paths):
         ("maybe", "may mean it", {}),
         ("default", "`except`", {"is_excepted": True}),
         ("linked", "a symbolic link", {}),
-        ("undo", "handed over for cleanup in about", {"standing": "waiting"}),
+        ("undo", "due for deletion in about", {"standing": "waiting"}),
         ("unsearched", "after the next search", {"undo_left_ms": 0}),
         ("over", "its undo window is over", {"undo_left_ms": 0}),
         ("excess", "waits for `handler approve app`", {"awaits_approval": True}),
@@ -192,7 +192,7 @@ async def test_a_kept_file_outlives_its_row(site):
     await Caller(site.api.channel)("Release", lease_id=lease.id, keep_resource=True)
     said = await output_of(site.api, "resource explain /srv/p/undo")
     assert "a kept file outlives its row" in said
-    assert "handed over" not in said
+    assert "due for deletion" not in said
 
 
 async def protect(site, path, monkeypatch):
@@ -343,7 +343,7 @@ async def test_i21_job_keeps_an_earlier_file_unless_a_row_is_known_to_name_it(si
     monkeypatch.setattr(site.api.backend.cleanups, "is_target_there", is_target_there)
     site.api.gateway.apply(RecordPlace(PLACE.target, PLACE.handler, PLACE.name, PLACE.location))
     site.place.problem = "the store is away" if name == "unreadable" else ""
-    await Caller(site.api.channel).acquire("job", cleanup=file(f"srv/p/{name}"), keep_resource=True)
+    await Caller(site.api.channel).acquire("job", cleanup=file(f"srv/p/{name}"), holder="h", keeps_on_success=True)
     assert site.machine.is_kept(f"file:/srv/p/{name}") == is_kept
 
 

@@ -64,6 +64,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "ResourceService.Explain": {"resource": "r"},
     "ResourceService.InspectTargets": {"items": [FILE]},
     "CleanupService.GetCleanup": {"resource": "r"},
+    "CleanupService.AcceptStores": {"handlers": ["app"], "take_over": [cleanup_pb2.Takeover(target="t", rival="r")]},
     "CleanupService.Approve": {"handler": "app", "approvals": [cleanup_pb2.Approval(name="photos")]},
     "CleanupService.Retry": {"resource": "r"},
     "CleanupService.Discard": {"resource": "r"},
