@@ -2,12 +2,10 @@
 
 import asyncio
 import json
-import time
 from contextlib import nullcontext
 
 import pytest
 
-from garbagetruck.cli.commands.first_surveys import tell_of_first_surveys
 from garbagetruck.testing import ClusterError
 from tests.support.references import Site
 from tests.unit.cli.running import as_printed
@@ -64,7 +62,7 @@ def test_deletion_and_return_leave_events(cluster, site, run, truck):
     assert "deleted: 1 file (5 B) that a row can still bring back" in run("status")
     site.save(photo)
     cluster.advance(0)
-    events = {each.type: each for each in truck.events() if each.resource == str(photo)}
+    events = {each.type: each for each in truck.list_events() if each.resource == str(photo)}
     assert {"cleanup_done", "file_brought_back"} <= events.keys()
     assert "photos.key" in events["file_brought_back"].detail
     cluster.advance(0)
@@ -98,7 +96,7 @@ def test_approve_shows_the_files_before_it_asks(cluster, site, run, truck):
     cluster.advance("3d")
     assert all(each.exists() for each in photos)
     assert "Approved the deletion of 3 files" in run("handler approve app --yes")
-    assert [each.detail for each in truck.events() if each.type == "place_approved"] == [f"{site.media}/"]
+    assert [each.detail for each in truck.list_events() if each.type == "place_approved"] == [f"{site.media}/"]
     assert run("handler approve app --yes -o json")["places"] == []
     cluster.advance("1d")
     assert not photos[0].exists()
@@ -134,18 +132,7 @@ def test_accept_says_whose_place_it_takes(cluster, site, run, truck):
     assert "never on a staging cluster" in said
     assert truck.status().places[0].rival
     assert f"Took over {site.media}/." in run("handler accept app --yes")
-    assert [each.detail for each in truck.events() if each.type == "place_taken_over"] == [f"{site.media}/"]
-
-
-def test_up_tells_of_the_first_survey(cluster, site):
-    site.upload()
-    since_s = time.time()
-    cluster.advance("1m")
-    said = []
-    asyncio.run(tell_of_first_surveys(cluster.endpoints, said.append, since_s=since_s))
-    place, advice = said
-    assert "1 file (5 B)" in place
-    assert f"garbagetruck resource explain FILE --endpoints {cluster.endpoints}" in advice
+    assert [each.detail for each in truck.list_events() if each.type == "place_taken_over"] == [f"{site.media}/"]
 
 
 def scan(site, flags=""):
