@@ -81,8 +81,10 @@ def test_i19_files_follow_their_rows_also_after_the_loss_of_the_nodes_disk(shop)
         site.refusal(command, user="bob")
 
     site.type("sudo systemctl stop garbagetruck && sudo find /var/lib/garbagetruck -mindepth 1 -delete")
+    site.type("sudo sed -i s/production/production-2/ /etc/garbagetruck/node.toml")
     site.follow("Start the node", page=PAGE, part=slice(1, None))
     site.type("sudo garbagetruck namespace set default --grace-min 0s --yes")
+    shop.until_told("handler accept")
     site.follow("If another cluster has had the place", page=PAGE)
     shop.delete(later)
     assert shop.has(staying)
@@ -107,5 +109,7 @@ def test_node_takes_the_place_over_from_a_trial(shop):
     shop.run("kill $(cat up.pid); while kill -0 $(cat up.pid); do sleep 1; done")
 
     set_up(site)
+    shop.until_told("handler accept")
     site.follow("If another cluster has had the place", page=PAGE)
     shop.delete(second)
+    site.follow("Watch it", page=PAGE)

@@ -462,7 +462,7 @@ def deleted_rows(operator):
         assert all(each.exists() for each in files)
         lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
         operator.run("garbagetruck namespace set default --resources-max 1")
-        assert "Approved 5 values" in operator.follow(said, "handler approve")
+        assert "5 files" in operator.follow(said, "handler approve")
         said = operator.until_told("as many resources as its quota allows")
         assert all(each.exists() for each in files)
         operator.follow(said, "--resources-max", NUMBER="100")
