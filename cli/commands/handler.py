@@ -123,6 +123,8 @@ def accept_moved_stores(
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for line in (line for each in accepted for line in handler_places.describe_accepted_places(each)):
         print_note(line)
+    if takeovers and not any(each.taken_over for each in accepted):
+        print_note("No place was taken over, because another change was accepted first. Run this command again.")
     for place in (place for each in accepted for place in each.keeps_lost):
         print_note(
             f"Warning: the cluster no longer knows what was kept in {place}. If you moved kept things from there to"

@@ -1,11 +1,11 @@
 """`up --handlers` tells a new user what the first survey of a place has found, or what prevents it."""
 
 import subprocess
-import sys
 from itertools import takewhile
 
 import tomlkit
 
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.references import Site
 
@@ -21,9 +21,11 @@ def test_up_says_what_blocks_a_place_and_then_what_it_holds(tmp_path):
     site = Site(tmp_path)
     site.upload()
     site.run("ALTER TABLE photos RENAME TO pictures")
-    (tmp_path / "handlers.toml").write_text(tomlkit.dumps({"handlers": site.handlers()}))
+    handlers = site.handlers()
+    handlers["store"] = handlers.pop("file")
+    (tmp_path / "handlers.toml").write_text(tomlkit.dumps({"handlers": handlers}))
     port = free_base_port(1)
-    command = [sys.executable, "-m", "garbagetruck", "up", "--nodes", "1", "--base-port", str(port)]
+    command = [*GARBAGETRUCK, "up", "--nodes", "1", "--base-port", str(port)]
     with subprocess.Popen(
         [*command, "--handlers", "handlers.toml"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
     ) as up:

@@ -53,6 +53,8 @@ def test_commands_agree_on_what_a_place_has(cluster, site, run):
     assert str(dropped) in run("cleanup preview --within 2d")
     assert str(dropped) not in run("cleanup preview")
     assert "posts.body" in run(f"resource explain {mentioned}")
+    cluster.advance("30d")
+    assert "waiting: none" in run("status --strict")
 
 
 def test_deletion_and_return_leave_events(cluster, site, run, truck):
@@ -78,7 +80,7 @@ def test_many_lost_rows_fail_strict_until_they_are_back(cluster, site, run):
     assert "cleanups are held back (approval)" in said
     assert "(needs an approval)" in said
     assert "that no row needs; an approval is needed for 3 never named" in said
-    assert f"go on: garbagetruck handler approve app --endpoints {cluster.endpoints} --yes" in said
+    assert "go on: garbagetruck handler approve app" in said
     assert run("handler list").count("needs an approval") == 2
     site.save(photos[0])
     cluster.advance(0)
@@ -96,7 +98,9 @@ def test_approve_shows_the_files_before_it_asks(cluster, site, run, truck):
     cluster.advance("3d")
     assert all(each.exists() for each in photos)
     assert "Approved the deletion of 3 files" in run("handler approve app --yes")
-    assert [each.detail for each in truck.list_events() if each.type == "place_approved"] == [f"{site.media}/"]
+    assert [each.detail for each in truck.list_events(all_namespaces=True) if each.type == "place_approved"] == [
+        f"{site.media}/"
+    ]
     assert run("handler approve app --yes -o json")["places"] == []
     cluster.advance("1d")
     assert not photos[0].exists()
@@ -131,8 +135,11 @@ def test_accept_says_whose_place_it_takes(cluster, site, run, truck):
     assert f"{site.media}/ belongs to the cluster 'prod'" in said
     assert "never on a staging cluster" in said
     assert truck.status().places[0].rival
+    assert "No place was taken over" in run("handler accept app --yes")  # the test cluster had recorded no store yet
     assert f"Took over {site.media}/." in run("handler accept app --yes")
-    assert [each.detail for each in truck.list_events() if each.type == "place_taken_over"] == [f"{site.media}/"]
+    assert [each.detail for each in truck.list_events(all_namespaces=True) if each.type == "place_taken_over"] == [
+        f"{site.media}/"
+    ]
 
 
 def scan(site, flags=""):

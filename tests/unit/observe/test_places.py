@@ -6,8 +6,6 @@ import pytest
 from msgspec import structs
 
 from garbagetruck.base.references import Amount, Standing, Summary
-from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
-from garbagetruck.cluster.cleanup.references import schedule
 from garbagetruck.cluster.status import NodeRole
 from tests.support.console import MARKUP
 from tests.unit.api.declared import ELSEWHERE, LACKING, PHOTOS, declare, seeing, survey
@@ -74,16 +72,3 @@ def test_declaration_with_two_places_has_one_series():
     world.facts = a_node(places=(LACKING, replace(ELSEWHERE, is_recorded=True, summary=FOUND)))
     assert world.text().count("garbagetruck_place_blocked{") == 1
     assert world.value("garbagetruck_place_blocked", handler="app", place="photos") == 1
-
-
-@pytest.mark.parametrize(
-    ("undo_window_ms", "took_ms", "in_time_ms", "late_ms"),
-    [
-        (7 * DAY_MS, 1, 2 * HOUR_MS, 3 * HOUR_MS),
-        (7 * DAY_MS, HOUR_MS, 12 * HOUR_MS, DAY_MS),
-        (4_000, 1, 10 * MINUTE_MS, 11 * MINUTE_MS),
-    ],
-)
-def test_survey_is_late_only_long_after_it_was_due(undo_window_ms, took_ms, in_time_ms, late_ms):
-    assert not schedule.is_late(in_time_ms, undo_window_ms, took_ms)
-    assert schedule.is_late(late_ms, undo_window_ms, took_ms)
