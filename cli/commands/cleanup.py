@@ -707,9 +707,9 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     trash.
 
     Holds, pauses, brakes and circuit breakers still apply, as does the remaining TTL of a lease that was released on
-    its holder's behalf. A kept resource is not deleted, and `keep_if` may still keep one. A file that a row holds
-    stays, also during the row's undo window. A new lease delays the cleanup. If that lease was taken with --cleanup and
-    without --existing, the grace applies again.
+    its holder's behalf. A kept resource is not deleted, and `keep_if` may still keep one. In a place whose files rows
+    hold, a file still waits for its undo window, and goes to the trash. A new lease delays the cleanup. If that lease
+    was taken with --cleanup and without --existing, the grace applies again.
 
     A file without a lease is deleted even if a program is still writing to it, or still has it locked in a `with`
     block. The command and its dry run warn about the locks that the cluster knows of, but the cluster checks for locks
@@ -735,7 +735,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
     confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
     why_it_stays = _describe_what_rows_protect(before)
-    confirm(printable(_describe_effect_of_now(seen, why_it_stays)))
+    confirm(printable(_describe_effect_of_now(seen, before)))
 
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
@@ -752,8 +752,8 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
 
     run_with_client(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER and not why_it_stays:
-        condition = ", unless a row holds it" if before and before.rows else ""
-        print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it{condition}.")
+        effect = "deletes it, once a survey lets it go" if before and before.rows else "erases it"
+        print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} {effect}.")
     outcome = ", but it is not deleted" if why_it_stays else ""
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}{outcome}")
 
@@ -763,12 +763,14 @@ def _describe_what_rows_protect(story: Story | None) -> str:
     return next((each.description for each in (story.rows if story else ()) if each.is_held or each.is_folder), "")
 
 
-def _describe_effect_of_now(seen: Resource, why_it_stays: str) -> str:
+def _describe_effect_of_now(seen: Resource, story: Story | None) -> str:
     targets = ", ".join(each.target for each in seen.steps) or seen.target or seen.name
     if seen.only_protects:
         return f"{targets} will not be deleted, because its resource only protects it."
     effect = f"{EFFECTS[Verdict.NOW]}, {IN_USE_RISK}"
-    if why_it_stays:
+    if story and story.rows:
+        effect = "cleaned without waiting for the grace, once a survey lets it go"
+    if why_it_stays := _describe_what_rows_protect(story):
         return (
             f"No command overrules a row, and {why_it_stays}. Only if that changes first, {targets} will be {effect}."
         )

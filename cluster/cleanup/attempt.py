@@ -503,7 +503,7 @@ class Attempt:
             still_leading=self._may_still_delete,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
-            erase=(resource.grace_ended and not self._needs_undo) or resource.erasure_id > 0,
+            erase=(resource.grace_ended and not self._is_in_place) or resource.erasure_id > 0,
             within_kept=within_kept,
             founded_ms=founded_ms,
             is_final=resource.erasure_id > 0,

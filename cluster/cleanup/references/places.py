@@ -216,8 +216,8 @@ class Places:
         for handler in (place.handler, place.site.handler):
             if reason := self._registry.disabled.get(handler):
                 return f"the handler {handler!r} is disabled: {reason}"
-        if self._registry.is_undecided(place.handler):
-            return f"the nodes have not agreed yet on the database of the handler {place.handler!r}"
+            if self._registry.is_undecided(handler):
+                return f"the nodes have not agreed yet on the stores of the handler {handler!r}"
         if self._find_store(place.site) is None:
             return f"the handler {place.site.handler!r} cannot list it; add a `file`, `s3` or `azure` handler for it"
         return ""

@@ -200,7 +200,7 @@ def _apply_target_gone_report(
         ):
             return unfinished
         earlier_trash_until_ms = 0
-    elif must_erase and until_ms and not earlier_trash_until_ms:
+    elif must_erase and until_ms and not earlier_trash_until_ms and not _must_stay_in_trash(state, resource):
         return _schedule_erase_from_trash(state, resource, until_ms)
     if outcome is ALREADY_GONE:
         removed_bytes = None if earlier_trash_until_ms else 0
@@ -216,6 +216,12 @@ def _apply_target_gone_report(
     if state.awaiting_revival and resource.cleanup is not None:
         retries.auto_retry_dead_letters(state, resource.cleanup.handler)
     return reported
+
+
+def _must_stay_in_trash(state: State, resource: Resource) -> bool:
+    """Return True if the current cleanup's target is in a place, where only an erasure skips the trash (I19)."""
+    cleanup = resource.cleanup
+    return state.features.undo_in_places and cleanup is not None and bool(state.places.find_around(cleanup.target))
 
 
 def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) -> CleanupReported:

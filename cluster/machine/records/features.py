@@ -383,6 +383,8 @@ class Features:
     """A new namespace begins with the minimum grace of the namespace `default`."""
     shared_places = Since(14)
     """Several declarations can be recorded for one place."""
+    undo_in_places = Since(14)
+    """`cleanup now` leaves the file of a place in the trash."""
 
 
 @lru_cache(maxsize=16)

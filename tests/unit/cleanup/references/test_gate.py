@@ -80,7 +80,7 @@ async def test_cleanup_now_overrules_neither_the_survey_nor_the_trash(stage, row
     clean_now(stage, dropped)
     await stage.survey()
     await stage.clean(1)
-    assert (early.exists(), dropped.exists()) == (True, False)
+    assert (early.exists(), dropped.exists(), stage.is_tracked(dropped)) == (True, False, False)
     rows.keys.append(dropped.name)
     await stage.survey()
     assert dropped.exists()

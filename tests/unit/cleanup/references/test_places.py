@@ -154,3 +154,11 @@ def test_declarations_of_two_handlers_cannot_overlap():
         register("s3", Bucket()), declaring("s3://media/a"), declaring("s3://media/a/b", handler="shop")
     )
     assert found.startswith("handlers.shop.references.photos.place: s3://media/a/b/ overlaps s3://media/a/")
+
+
+@pytest.mark.parametrize("handler", ["app", "file"])
+async def test_i16_place_is_not_surveyed_until_the_nodes_agree_on_its_stores(tmp_path, photos, monkeypatch, handler):
+    async with staged(register_files(tmp_path), declaring(photos), record=False) as stage:
+        monkeypatch.setattr(stage.registry, "is_undecided", handler.__eq__)
+        await stage.record()
+        assert (stage.references.list_surveyors(), "not agreed" in stage.problem) == ([], True)

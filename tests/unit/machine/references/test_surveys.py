@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.records import Cause, EventType, ResourceState
+from garbagetruck.cluster.machine.records import Cause, EventType, ReportResult, Resource, ResourceState
 from garbagetruck.cluster.machine.records.endings import End
 from garbagetruck.cluster.machine.records.operations import (
     ApproveSurvey,
@@ -11,8 +11,10 @@ from garbagetruck.cluster.machine.records.operations import (
     NoteReturn,
     NoteRival,
     NoteSurvey,
+    OperatorVerdict,
     OverruleRival,
     SetSurveyKey,
+    SettleCleanup,
     WithdrawOrphan,
 )
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
@@ -152,3 +154,12 @@ def test_history_tells_of_a_file_that_has_come_back(log):
     applied = log.write(NoteReturn("default", PHOTO, file(PHOTO), "a row has come"))
     assert history(applied) == [(file(PHOTO).target, End.KEPT, Cause.REFERENCED)]
     assert [each.resource for each in log.events(EventType.FILE_BROUGHT_BACK)] == [PHOTO]
+
+
+@pytest.mark.parametrize(("path", "needs_another_attempt"), [(PHOTO, False), ("elsewhere/a.jpg", True)])
+def test_cleanup_now_leaves_the_file_of_a_place_in_the_trash(log, path, needs_another_attempt):
+    orphan(log, path)
+    log.one(SettleCleanup(log.at_ms, "default", "", "ann", path, OperatorVerdict.NOW, "asked"))
+    log.advance(1)
+    log.one(replace(log.reporting(log.claim(path).token, ReportResult.DONE, path), trash_until_ms=1))
+    assert isinstance(log.machine.resource("default", path), Resource) == needs_another_attempt
