@@ -1,36 +1,19 @@
-"""An application whose writers and readers act just when the leader decides about their file.
+"""An application whose rows, rewrites, leases and erasures come just when the leader deletes their file.
 
-Each race has its own files and its own random numbers. It checks what it can see itself, and `watch` checks all rows.
+Each race has its own file and its own random numbers. It checks what it can see itself, and `Watch` checks all rows.
 """
 
 import asyncio
-import random
-import time
-from collections import Counter
-from contextlib import asynccontextmanager, suppress
+import os
+from contextlib import suppress
 
 import asyncpg
 
-from garbagetruck.client import Gone, NotFound
-from tests.end_to_end.places.site import PREFIX
+from garbagetruck.client import Gone, NotFound, OutcomeUnknown, Unavailable
+from tests.end_to_end.places.site import DELETE, GRACE_S, INSERT, SLOW_S
+from tests.support.references import APPLICATION
 
-GRACE_S = 1.0
-UNDO_WINDOW_S = 2.0
-SPREAD_S = 0.2
-"""How far a race misses the moment at which it aims, at most."""
-STEP_S = 0.03
-OPEN_S_MAX = 4.0
-"""How long a transaction stays open in the hope that the leader meets it."""
-RACE_S_MAX = 60.0
-ISOLATIONS = ("read_committed", "repeatable_read", "serializable")
-ANCHORS = [f"{PREFIX}anchor-{number}" for number in range(20)]
-"""Files that always have a row. They are more than a transaction locks one by one."""
-
-WON, REFUSED, ASKED_AGAIN = "the writer won", "the writer got the foreign key error", "the leader asked again"
-CONFIRMED, TOO_LATE = "a pending row was confirmed", "a pending row was gone"
-READ, GONE = "a reader outlasted the row", "a reader came too late"
-INTERRUPTED, NOT_SERIALIZABLE = "the database went away", "a transaction could not be serialized"
-
+UNDO_WINDOW_S = 4
 CONNECTION_ERRORS = (
     OSError,
     asyncpg.InterfaceError,
@@ -38,316 +21,151 @@ CONNECTION_ERRORS = (
     asyncpg.PostgresConnectionError,
     asyncpg.OperatorInterventionError,
 )
-INSERT = "INSERT INTO photos (key) VALUES ($1)"
-INSERT_PENDING = "INSERT INTO photos (key, state) VALUES ($1, 'pending')"
-DELETE = "DELETE FROM photos WHERE key = $1"
-ROWS = "SELECT 'photos', id, key, state FROM photos UNION ALL SELECT 'avatars', id, key, 'saved' FROM avatars"
 
 
-class Aim:
-    """Finds the moment of the leader's decision, by aiming later after each win and earlier after each loss."""
+class Rows:
+    """The application's one connection. Each statement is repeated until the database answers."""
 
-    def __init__(self, after_s):
-        self._earliest_s = after_s
-        self.after_s = after_s + SPREAD_S
+    def __init__(self, database):
+        self._dsn = database.dsn(APPLICATION)
+        self._connection = None
+        self._turn = asyncio.Lock()
 
-    async def wait(self, since_s, chance):
-        await asyncio.sleep(since_s + self.after_s + chance.uniform(-SPREAD_S, SPREAD_S) - time.monotonic())
+    async def insert(self, name):
+        await self._fetch(INSERT, [name])
 
-    def correct(self, *, has_won):
-        """An outage lets everybody win, so the aim has a limit."""
-        moved_s = self.after_s + (STEP_S if has_won else -STEP_S)
-        self.after_s = min(max(self._earliest_s, moved_s), self._earliest_s + 1.5)
+    async def drop(self, name):
+        await self._fetch(DELETE, [name])
 
-
-class Pool:
-    """Has as many connections as are needed. The driver's own pool loses some of its slots when the server crashes."""
-
-    def __init__(self, dsn):
-        self._dsn = dsn
-        self._idle = []
-
-    @asynccontextmanager
-    async def acquire(self):
-        self._idle = [each for each in self._idle if not each.is_closed()]
-        connection = self._idle.pop() if self._idle else await asyncpg.connect(self._dsn, statement_cache_size=0)
-        try:
-            yield connection
-        except CONNECTION_ERRORS:
-            connection.terminate()
-            raise
-        finally:
-            self._idle.append(connection)
+    async def list_keys(self):
+        return {key for (key,) in await self._fetch("SELECT key FROM photos")}
 
     async def aclose(self):
-        for each in self._idle:
-            each.terminate()
+        if self._connection is not None:
+            self._connection.terminate()
+        self._connection = None
 
-
-class Application:
-    """What all races share."""
-
-    def __init__(self, site, truck, pool):
-        self.site = site
-        self.truck = truck
-        self.pool = pool
-        self.after_block = Aim(GRACE_S)
-        self.after_drop = Aim(UNDO_WINDOW_S)
-        self.endings = Counter()
-        self.kinds = Counter()
-        self.looks = 0
-
-    async def fetch(self, sql, *arguments):
-        """Run a statement that may be repeated, as soon as the database is there."""
-        while True:
-            with suppress(*CONNECTION_ERRORS):
-                async with self.pool.acquire() as connection, connection.transaction():
-                    return await connection.fetch(sql, *arguments)
-            await asyncio.sleep(0.1)
-
-    async def plant_anchors(self):
-        for value in ANCHORS:
-            self.site.path_of(value).touch()
-            await self.fetch(INSERT, value)
-
-    async def watch(self):
-        while True:
-            await self.check_rows()
-            await asyncio.sleep(0.25)
-
-    async def check_rows(self):
-        """Fail if a row was there before and after its file was found missing. No row gets an earlier value back."""
-        rows = await self.fetch(ROWS)
-        files = self.site.list_files()
-        if suspects := {tuple(row)[:3] for row in rows if row["key"] not in files}:
-            dangling = suspects & {tuple(row)[:3] for row in await self.fetch(ROWS)}
-            assert not dangling, f"rows name missing files: {dangling}"
-        self.looks += 1
-
-    async def list_leaks(self):
-        """Return the files that no row holds. A pending row holds nothing."""
-        return self.site.list_files() - {row["key"] for row in await self.fetch(ROWS) if row["state"] != "pending"}
-
-    async def race(self, seed, number):
-        race = Race(self, number, random.Random(f"{seed}/{number}"))
-        kind = KINDS[number % len(KINDS)]
-        async with asyncio.timeout(RACE_S_MAX):
-            try:
-                await kind(race)
-            except CONNECTION_ERRORS:
-                self.endings[INTERRUPTED] += 1
-            except asyncpg.SerializationError:
-                self.endings[NOT_SERIALIZABLE] += 1
-        self.kinds[kind.__name__] += 1
+    async def _fetch(self, sql, *arguments):
+        async with self._turn:
+            while True:
+                with suppress(*CONNECTION_ERRORS):
+                    self._connection = self._connection or await asyncpg.connect(self._dsn)
+                    return await self._connection.fetch(sql, *arguments)
+                await self.aclose()
+                await asyncio.sleep(0.1)
 
 
 class Race:
-    def __init__(self, application, number, chance):
-        self._application = application
-        self._site = application.site
-        self._truck = application.truck
-        self._endings = application.endings
-        self._number = number
+    """Each kind returns how it has ended. `content` is what the file must have in the end, or None if it must go."""
+
+    def __init__(self, media, truck, rows, watch, chance):
+        self._media = media
+        self._truck = truck
+        self._rows = rows
+        self._watch = watch
         self._chance = chance
-        self._isolation = ISOLATIONS[number // len(KINDS) % len(ISOLATIONS)]
-        self._resources = {}
+        self.name = f"{chance.getrandbits(128):032x}.jpg"
+        self.content = None
+        self._path = media.folder / self.name
 
-    # -- Rows that come when a lease has ended ----------------------------------------------------------------------
+    async def delete_row(self):
+        await self._save_and_drop()
+        self.content = None
+        return "a row has gone"
 
-    async def insert(self):
-        value = await self._upload()
-        await self._write_late(self._application.after_block, value, INSERT)
+    async def put_row_back(self):
+        await self._save_and_drop()
+        await self._aim_at_deletion()
+        await self._rows.insert(self.name)
+        return "a row came before the deletion" if self._path.exists() else "a row came after the deletion"
 
-    async def roll_back(self):
-        value = await self._upload()
-        with suppress(_RollBack, asyncpg.ForeignKeyViolationError):
-            async with self._transaction() as connection:
-                await self._application.after_block.wait(time.monotonic(), self._chance)
-                await connection.execute(INSERT, value)
-                await asyncio.sleep(self._chance.uniform(0, SPREAD_S))
-                raise _RollBack
+    async def rewrite(self):
+        """The file is uploaded again under its name, and its row comes some surveys later."""
+        await self._save_and_drop()
+        await self._aim_at_deletion()
+        was_there = self._path.exists()
+        self._write(b"the second photo")
+        await self._watch.until_surveyed()
+        assert self._path.exists(), f"{self.name} was deleted, although it was written after its row had gone"
+        await self._rows.insert(self.name)
+        return "a file was replaced before its deletion" if was_there else "a file was written after its deletion"
 
-    async def use_savepoint(self):
-        """Rolling back to the savepoint gives up the lock, so the second row must take it again."""
-
-        async def insert_and_undo(connection):
-            await connection.execute("SAVEPOINT attempt")
-            await connection.execute(INSERT, value)
-            await connection.execute("ROLLBACK TO SAVEPOINT attempt")
-
-        value = await self._upload()
-        await self._write_late(self._application.after_block, value, INSERT, first=insert_and_undo)
-
-    async def write_in_bulk(self):
-        value = await self._upload()
-        listed = ",".join(ANCHORS)
-        statement = f"INSERT INTO avatars (key) SELECT unnest('{{{listed}}}'::text[] || $1::text)"
-        await self._write_late(self._application.after_block, value, statement, lingers=False)
-        await self._application.fetch("DELETE FROM avatars WHERE key = ANY ($1)", ANCHORS)
-
-    async def replace(self):
-        old = await self._upload(INSERT)
-        new = await self._upload()
-        await self._write_late(self._application.after_block, new, f"UPDATE photos SET key = $1 WHERE key = '{old}'")
-
-    async def confirm(self):
-        value = await self._upload(INSERT_PENDING)
-        aim = self._application.after_block
-        async with self._transaction() as connection:
-            await aim.wait(time.monotonic(), self._chance)
-            is_confirmed = await connection.fetch("UPDATE photos SET state = 'saved' WHERE key = $1 RETURNING 1", value)
-            await asyncio.sleep(self._chance.uniform(0, SPREAD_S))
-        self._endings[CONFIRMED if is_confirmed else TOO_LATE] += 1
-        if is_confirmed:
-            self._assert_exists(value, "its row was confirmed")
-
-    async def abandon(self):
-        await self._upload(INSERT_PENDING)
-
-    async def commit_after_block(self):
-        """The row is written in the block, so the writer must win, however late it commits."""
-        async with self._transaction() as connection:
-            async with self._block() as value:
-                await connection.execute(INSERT, value)
-            await self._stay_open_until_asked(value)
-        self._assert_exists(value, "its row was written in the block")
-
-    # -- Rows that come when an undo window has ended -----------------------------------------------------------------
-
-    async def delete_and_put_back(self):
-        value = await self._upload(INSERT)
-        await self._drop(value, DELETE, value)
-        await self._write_late(self._application.after_drop, value, INSERT)
-
-    async def cascade(self):
-        owned = f"""WITH new AS (INSERT INTO users VALUES ({self._number}) RETURNING id)
-            INSERT INTO photos (owner, key) SELECT id, $1 FROM new"""
-        value = await self._upload(owned)
-        await self._drop(value, "DELETE FROM users WHERE id = $1", self._number)
-        if self._chance.random() < 0.5:
-            await self._write_late(self._application.after_drop, value, INSERT)
-
-    async def copy(self):
-        """The writer has read a row that another one then deletes. A stricter isolation still shows it that row."""
-        value = await self._upload(INSERT)
-        statement = "INSERT INTO avatars (key) VALUES (coalesce((SELECT key FROM photos WHERE key = $1), $1))"
-        await self._write_late(
-            self._application.after_drop,
-            value,
-            statement,
-            first=lambda _: self._drop(value, DELETE, value, waits=False),
-        )
-
-    async def share(self):
-        """One of two rows goes."""
-        value = await self._upload("WITH one AS (INSERT INTO avatars (key) VALUES ($1::text)) " + INSERT)
-        await self._drop(value, DELETE, value)
-
-    # -- Readers ------------------------------------------------------------------------------------------------------
-
-    async def read_while_row_goes(self):
-        value = await self._upload(INSERT)
-        await asyncio.sleep(self._chance.uniform(0, 2 * GRACE_S))  # the cluster may have forgotten the file by now
-        async with self._truck.use(self._site.path_of(value), grace=GRACE_S):
-            await self._drop(value, DELETE, value, waits=False)
-            await asyncio.sleep(self._application.after_drop.after_s + GRACE_S)
-            self._assert_exists(value, "a reader uses it")
-        self._endings[READ] += 1
+    async def upload_under_lease(self):
+        """The row comes long after the lease has ended."""
+        lease = await self._truck.acquire(self.name, ttl="1h", cleanup=self._media.format_cleanup(self.name))
+        self._write(b"a photo")
+        await _insist(lambda: self._truck.release(lease))
+        await asyncio.sleep(self._chance.uniform(0, 4 * UNDO_WINDOW_S))
+        await self._rows.insert(self.name)
+        return "an upload's row came in time" if self._path.exists() else "an upload's row came too late"
 
     async def read_late(self):
-        value = await self._upload(INSERT)
-        await self._drop(value, DELETE, value)
-        await self._application.after_drop.wait(time.monotonic(), self._chance)
+        await self._save_and_drop()
+        await self._aim_at_deletion()
         try:
-            async with self._truck.use(self._site.path_of(value), grace=GRACE_S):
-                await asyncio.sleep(GRACE_S)
-                self._assert_exists(value, "a reader uses it")
-            self._endings[READ] += 1
+            async with self._truck.use(self._path, ttl="10m", grace=GRACE_S):
+                await self._watch.until_surveyed()
+                assert self._path.exists(), f"{self.name} was deleted, although a reader uses it"
         except Gone:
-            self._endings[GONE] += 1
-
-    # -- The steps ----------------------------------------------------------------------------------------------------
-
-    @asynccontextmanager
-    async def _block(self):
-        async with self._truck.temp_file(self._site.place, prefix=f"{self._number}-", grace=GRACE_S) as photo:
-            photo.path.write_text("a photo")
-            value = PREFIX + photo.path.name
-            self._resources[value] = photo.lease.resource
-            yield value
-
-    @asynccontextmanager
-    async def _transaction(self):
-        async with self._application.pool.acquire() as connection, connection.transaction(isolation=self._isolation):
-            await connection.execute("SELECT")  # this takes the snapshot
-            yield connection
-
-    async def _upload(self, statement=None):
-        """Write a file, and commit the statement in its block."""
-        async with self._block() as value:
-            if statement:
-                async with self._application.pool.acquire() as connection, connection.transaction():
-                    await connection.execute(statement, value)
-        return value
-
-    async def _drop(self, value, statement, argument, *, waits=True):
-        """Delete a row, with `waits` at some time before or after the cluster forgets its file."""
-        if waits:
-            await asyncio.sleep(self._chance.uniform(0, 2 * GRACE_S))
-        self._assert_exists(value, "its row is not deleted yet")
-        await self._application.fetch(statement, argument)
-
-    async def _write_late(self, aim, value, statement, *, first=None, lingers=True):
-        """Begin a transaction now, and refer to the file just when the leader decides about it."""
-        since_s = time.monotonic()
-        try:
-            async with self._transaction() as connection:
-                if first:
-                    await first(connection)
-                await aim.wait(since_s, self._chance)
-                await connection.execute(statement, value)
-                if lingers:
-                    await asyncio.sleep(self._chance.choice((0, SPREAD_S, 3 * SPREAD_S)))
-        except asyncpg.ForeignKeyViolationError:
-            aim.correct(has_won=False)
-            self._endings[REFUSED] += 1
+            ending = "a reader came too late"
         else:
-            self._assert_exists(value, f"a row was just committed under {self._isolation}")
-            aim.correct(has_won=True)
-            self._endings[WON] += 1
+            ending = "a reader came in time"
+        await self._rows.insert(self.name)
+        return ending
 
-    async def _stay_open_until_asked(self, value):
-        until_s = time.monotonic() + OPEN_S_MAX
-        await asyncio.sleep(GRACE_S)
-        while time.monotonic() < until_s:
-            with suppress(NotFound):
-                cleanup = await self._truck.cleanups.get(self._resources[value])
-                if "still open" in cleanup.outcome_detail:
-                    self._endings[ASKED_AGAIN] += 1
-                    return
-            await asyncio.sleep(SPREAD_S)
+    async def erase(self):
+        """A row may just be bringing the file back. After the erasure one names it again, as from a dump."""
+        await self._save_and_drop()
+        await self._aim_at_deletion()
+        if self._chance.random() < 0.5:
+            await self._rows.insert(self.name)
+            await asyncio.sleep(self._chance.uniform(0, UNDO_WINDOW_S / 2))
+            await self._rows.drop(self.name)
+        self._watch.erasing.add(self.name)
+        with suppress(NotFound):  # an attempt with an unknown outcome has erased it
+            await _insist(lambda: self._truck.erase(self._path, reason="a request", timeout=SLOW_S))
+        self._watch.erased.add(self.name)
+        self.content = None
+        await self._rows.insert(self.name)
+        await self._watch.until_surveyed()
+        await self._rows.drop(self.name)
+        return "a file was erased"
 
-    def _assert_exists(self, value, because):
-        assert self._site.path_of(value).exists(), f"{value} is missing, although {because}"
+    def _write(self, content):
+        draft = self._media.folder.with_name(self.name)
+        draft.write_bytes(content)
+        os.replace(draft, self._path)
+        self.content = content
+
+    async def _save_and_drop(self):
+        self._write(b"a photo")
+        await self._rows.insert(self.name)
+        await self._watch.until_surveyed()
+        await self._rows.drop(self.name)
+
+    async def _aim_at_deletion(self):
+        """Wait until the file is an orphan, and then for about its grace."""
+        watch = self._watch
+        await watch.until(lambda: self.name in watch.tracked or self.name not in watch.files)
+        await asyncio.sleep(self._chance.uniform(0, 1.5 * GRACE_S))
 
 
-class _RollBack(Exception):
-    pass
+async def _insist(call):
+    while True:
+        with suppress(Unavailable, OutcomeUnknown):
+            return await call()
+        await asyncio.sleep(0.5)
 
 
 KINDS = (
-    Race.insert,
-    Race.roll_back,
-    Race.use_savepoint,
-    Race.write_in_bulk,
-    Race.replace,
-    Race.confirm,
-    Race.abandon,
-    Race.commit_after_block,
-    Race.delete_and_put_back,
-    Race.cascade,
-    Race.copy,
-    Race.share,
-    Race.read_while_row_goes,
+    Race.put_row_back,
+    Race.rewrite,
+    Race.upload_under_lease,
     Race.read_late,
+    Race.put_row_back,
+    Race.rewrite,
+    Race.delete_row,
+    Race.erase,
 )
+ENDINGS = 10
+"""How many different endings the kinds have."""
