@@ -1,193 +1,175 @@
-"""Measure three real nodes whose files rows hold: measure_references.py [FILES [ROUNDS [REFERENCED]]].
+"""Measure what surveys cost three real nodes and the database: measure_references.py [FILES [ROUNDS [IDLE_S]]].
 
-In each round, FILES files (10,000) fall due at once, in each of four ways in turn. The time runs from the first
-deletion to the last. So it leaves out the second or two in which the leader notices deleted rows, but includes making
-orphans of their files. PostgreSQL runs on the same machine, and waits for its disk.
+Rows name the FILES files of a place (a million). One client acquires one lease after another, in turns while the
+cluster is idle for IDLE_S seconds (20), and while the leader surveys the place. There are ROUNDS such pairs (3). Then
+another cluster has ten small places, and PostgreSQL counts its commits and connections for 3 * IDLE_S seconds.
 
-Then REFERENCED files (200,000) are leased, get a row, and are released. That fills the nodes' bounded records of what
-has ended. As many files follow, and should add nothing to the nodes' memory and state. 0 leaves this part out.
-
-The files are empty, and lie in TMPDIR. The last line has the figures as JSON.
+PostgreSQL runs on the same machine. The files are empty, and lie in TMPDIR. The last line has the figures as JSON.
 """
 
 import asyncio
-import itertools
 import json
-import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
 import asyncpg
+import psutil
 import tomlkit
 
 import garbagetruck
-from garbagetruck.base.units import MIB
-from garbagetruck.cli.bench.subject import GARBAGETRUCK, Throwaway
-from garbagetruck.client import CleanupSettings, Truck
-from garbagetruck.cluster.handlers.sql.references.migration import format_migration
-from garbagetruck.cluster.handlers.sql.references.options import read_declarations
-from garbagetruck.storage.embedded.server import USER, EmbeddedPostgres, find_binaries
+from garbagetruck.cli.bench.load import Probe, Span, run_in_background
+from garbagetruck.cli.bench.subject import Subject, Throwaway, connect
+from garbagetruck.client import Truck
+from garbagetruck.storage.embedded.server import EmbeddedPostgres, find_binaries
 
-SIZES_DEFAULT = (10_000, 3, 200_000)
-OUTSIDE, NO_ROW, PENDING_ROW, DELETED_ROW = WAYS = ("outside", "no row", "pending row", "deleted row")
-FILES_PER_STEP = 10_000
-POLL_S = 0.02
-TIMEOUT_S = 600.0
-CREATE_TABLE = "CREATE TABLE photos (id bigserial PRIMARY KEY, key text, state text)"
-INSERT = "INSERT INTO photos (key, state) SELECT unnest($1::text[]), $2"
+SIZES_DEFAULT = (1_000_000, 3, 20)
+IDLE_PLACES = 10
+FILES_PER_FOLDER = 1_000
+POLL_S = 0.1
+TIMEOUT_S = 900.0
+DATABASE = "app"
+COUNT = "SELECT xact_commit, sessions, numbackends FROM pg_stat_database WHERE datname = $1"
 
 Row = dict[str, object]
 
 
-class Bench:
-    def __init__(self, root: Path, cluster: Throwaway, truck: Truck, connection: Any) -> None:
+class Site:
+    """The application's root, and its database. The table of a place has the place's name."""
+
+    def __init__(self, root: Path, server: EmbeddedPostgres) -> None:
         self._root = root
-        self._cluster = cluster
-        self._truck = truck
-        self._connection = connection
-        self._numbers = itertools.count()
+        password = server.password_file.read_text(encoding="utf-8")
+        self.server_dsn = server.dsn.replace("@", f":{password}@")
+        self._dsn = self.server_dsn.replace("/postgres?", f"/{DATABASE}?")
 
-    async def prepare(self) -> None:
-        """Wait for the place, and give its table rows that stay."""
-        await self._truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
-        async with asyncio.timeout(TIMEOUT_S):
-            while not await self._is_place_usable():  # noqa: ASYNC110 - nothing signals it
-                await asyncio.sleep(POLL_S)
-        await self._refer_to(100)
-
-    async def measure_rates(self, files: int, rounds: int) -> list[Row]:
-        rates: dict[str, list[float]] = {way: [] for way in WAYS}
-        for number in range(rounds):
-            for way in WAYS[:: -1 if number % 2 else 1]:
-                rates[way].append(files / await self._clean(way, files))
-        rows: list[Row] = []
-        for way, own in rates.items():
-            shares = [rate / outside for rate, outside in zip(own, rates[OUTSIDE], strict=True)]
-            listed = ", ".join(f"{each:,.0f}" for each in own)
-            print(f"{way:<12} {statistics.median(shares):4.0%} of outside; files a second: {listed}", flush=True)
-            rows.append({"way": way, "rate_per_s": statistics.median(own), "share": statistics.median(shares)})
-        return rows
-
-    async def measure_memory(self, referenced: int) -> list[Row]:
-        rows: list[Row] = []
-        for total in (referenced, 2 * referenced):
-            for done in range(0, referenced, FILES_PER_STEP):
-                await self._refer_to(min(FILES_PER_STEP, referenced - done))
-            resident_mib = self._cluster.resident_mib_max()
-            state_mib = await self._measure_state_mib()
-            print(f"{total:,} referenced files: {resident_mib:.0f} MiB resident, {state_mib:.1f} MiB saved", flush=True)
-            rows.append({"referenced": total, "resident_mib": resident_mib, "state_mib": state_mib})
-        return rows
-
-    async def _clean(self, way: str, files: int) -> float:
-        """Return the seconds in which the files went."""
-        values = self._create_files("other" if way == OUTSIDE else "photos", files)
-        await self._truck.cleanups.pause()
-        if way == DELETED_ROW:
-            await self._connection.execute(INSERT, values, "saved")
-            await self._connection.execute("DELETE FROM photos WHERE key = ANY ($1)", values)
-        else:
-            await self._lease_and_release(values, "pending" if way == PENDING_ROW else "")
-        folder = (self._root / values[0]).parent
-        changed_ns = folder.stat().st_mtime_ns
-        await self._truck.cleanups.resume()
-        async with asyncio.timeout(TIMEOUT_S):
-            while folder.stat().st_mtime_ns == changed_ns:  # noqa: ASYNC110 - nothing signals it
-                await asyncio.sleep(POLL_S / 4)
-            began_s = time.monotonic()
-            for value in values:
-                while (self._root / value).exists():  # noqa: ASYNC110 - as above
-                    await asyncio.sleep(POLL_S)
-        took_s = time.monotonic() - began_s
-        await self._until_nothing_is_tracked()
-        pending = await self._connection.fetchval("SELECT count(*) FROM photos WHERE state = 'pending'")
-        assert not pending
-        return took_s
-
-    async def _refer_to(self, files: int) -> None:
-        values = self._create_files("photos", files)
-        await self._lease_and_release(values, "saved")
-        await self._until_nothing_is_tracked()
-        assert all((self._root / value).exists() for value in values)
-
-    def _create_files(self, folder: str, files: int) -> list[str]:
-        values = [f"{folder}/{next(self._numbers):032x}.jpg" for _ in range(files)]
-        for value in values:
-            (self._root / value).touch()
-        return values
-
-    async def _lease_and_release(self, values: Sequence[str], state_of_rows: str) -> None:
-        requests = [garbagetruck.LeaseRequest(resource=each, ttl="1h", cleanup=f"media:path={each}") for each in values]
-        leases = [each for each in await self._truck.acquire_many(requests) if isinstance(each, garbagetruck.Lease)]
-        assert len(leases) == len(values)
-        if state_of_rows:
-            await self._connection.execute(INSERT, values, state_of_rows)
-        failures = await self._truck.release(leases)
-        assert not any(failures)
-
-    async def _is_place_usable(self) -> bool:
-        return any(not place.blocked_because for handler in await self._truck.handlers() for place in handler.places)
-
-    async def _until_nothing_is_tracked(self) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while await anext(aiter(self._truck.cleanups.list(page_size=1)), None):  # noqa: ASYNC110 - as above
-                await asyncio.sleep(10 * POLL_S)
-
-    async def _measure_state_mib(self) -> float:
-        file = self._root.with_name(f"{next(self._numbers)}.snapshot")
-        flags = ["--endpoints", self._cluster.endpoints, "--timeout", "60s"]
-        process = await asyncio.create_subprocess_exec(
-            *GARBAGETRUCK, "snapshot", "save", file, *flags, stdout=asyncio.subprocess.DEVNULL
-        )
-        await process.wait()
-        return file.stat().st_size / MIB
-
-
-def declare(root: Path) -> dict[str, Any]:
-    options = {"place": str(root / "photos"), "prefix": "photos/", "columns": ["photos.key"]}
-    return {"photos": options | {"pending": {"photos": "state = 'pending'"}, "undo_window": "0s", "rows_max": 10**9}}
-
-
-def format_handlers(root: Path, server: EmbeddedPostgres) -> str:
-    secret = root.with_name("dsn")
-    secret.write_text(server.dsn.replace("@", f":{server.password_file.read_text(encoding='utf-8')}@"))
-    secret.chmod(0o600)
-    app = {"kind": "sql", "dsn": {"file": str(secret)}, "references": declare(root)}
-    return tomlkit.dumps({"handlers": {"media": {"kind": "file", "roots": [str(root)], "trash": "0s"}, "app": app}})
-
-
-async def measure(root: Path, server: EmbeddedPostgres, files: int, rounds: int, referenced: int) -> list[Row]:
-    connection = await asyncpg.connect(server.dsn, password=server.password_file.read_text(encoding="utf-8"))
-    cluster = Throwaway(handlers=format_handlers(root, server))
-    try:
-        await connection.execute(CREATE_TABLE)
-        await connection.execute(format_migration(read_declarations("app", declare(root)), USER))
-        cluster.start()
-        async with garbagetruck.connect(
-            cluster.endpoints, timeout=60, namespace="default", token="", tls=False
-        ) as truck:
-            bench = Bench(root, cluster, truck, connection)
-            await bench.prepare()
-            rates = await bench.measure_rates(files, rounds) if rounds else []
-            return rates + (await bench.measure_memory(referenced) if referenced else [])
-    finally:
-        cluster.stop()
+    async def upload(self, place: str, numbers: range) -> None:
+        connection = await asyncpg.connect(self._dsn)
+        await connection.execute(f"CREATE TABLE IF NOT EXISTS {place} (id bigserial PRIMARY KEY, key text)")
+        for some in batched(numbers, FILES_PER_FOLDER):
+            keys = [f"{each // FILES_PER_FOLDER:04}/{each:032x}.jpg" for each in some]
+            (self._root / place / keys[0]).parent.mkdir(parents=True, exist_ok=True)
+            for key in keys:
+                (self._root / place / key).touch()
+            await connection.copy_records_to_table(place, records=zip(keys), columns=["key"])
         await connection.close()
+
+    @asynccontextmanager
+    async def run_cluster(self, places: Sequence[str]) -> AsyncIterator[tuple[Throwaway, Truck]]:
+        secret = self._root.with_name("dsn")
+        secret.write_text(self._dsn)
+        secret.chmod(0o600)
+        references = {each: {"place": str(self._root / each), "columns": [f"{each}.key"]} for each in places}
+        app = {"kind": "sql", "dsn": {"file": str(secret)}, "references": references}
+        media = {"kind": "file", "roots": [str(self._root)], "trash": "7d"}
+        cluster = Throwaway(handlers=tomlkit.dumps({"handlers": {"media": media, "app": app}}))
+        try:
+            cluster.start()
+            async with garbagetruck.connect(
+                cluster.endpoints, timeout=60, namespace="default", token="", tls=False
+            ) as truck:
+                yield cluster, truck
+        finally:
+            cluster.stop()
+
+
+async def until_held(truck: Truck, files: int) -> None:
+    """Wait until the last surveys have found so many files with rows."""
+
+    async def count() -> int:
+        places = [place for handler in await truck.handlers() for place in handler.places]
+        return sum(each.survey.held.files for each in places if each.survey)
+
+    async with asyncio.timeout(TIMEOUT_S):
+        while await count() != files:  # noqa: ASYNC110 - nothing signals it
+            await asyncio.sleep(POLL_S)
+
+
+async def read_term(subject: Subject) -> int:
+    return max(each.term for each in (await subject.status()).nodes)
+
+
+async def measure_acquires(site: Site, files: int, rounds: int, idle_s: int) -> list[Row]:
+    await site.upload("photos", range(files))
+    rows: list[Row] = []
+    async with site.run_cluster(["photos"]) as (cluster, truck):
+        await until_held(truck, files)
+        async with connect(cluster.endpoints.split(","), cluster) as subject:
+            first_term = await read_term(subject)
+            for number in range(files, files + rounds):
+                await until_no_survey_runs(cluster)
+                await site.upload("photos", range(number, number + 1))  # so that the survey writes its record
+                probe = Probe()
+                async with run_in_background(probe.run(subject.acquire)):
+                    idle, survey = await take_turns(truck, number + 1, idle_s)
+                assert not probe.failures, probe.failures
+                row = {
+                    "idle_p99_ms": probe.samples([idle]).percentile_ms(0.99),
+                    "survey_p99_ms": probe.samples([survey]).percentile_ms(0.99),
+                    "survey_ms": (survey[1] - survey[0]) / 1e6,
+                }
+                print(row, flush=True)
+                rows.append({"round": len(rows)} | row)
+            return [*rows, {"elections": await read_term(subject) - first_term}]
+
+
+async def until_no_survey_runs(cluster: Throwaway) -> None:
+    """A pause and its end may each have caused one."""
+    nodes = [psutil.Process(each.pid) for each in cluster.nodes.values()]
+    await asyncio.sleep(1)
+    while any(each.children() for each in nodes):  # noqa: ASYNC110 - nothing signals it
+        await asyncio.sleep(POLL_S)
+
+
+async def take_turns(truck: Truck, files: int, idle_s: int) -> tuple[Span, Span]:
+    """Return when the cluster was idle, and when it surveyed. After a pause, a survey comes at once."""
+    began_ns = time.perf_counter_ns()
+    await asyncio.sleep(idle_s)
+    paused_ns = time.perf_counter_ns()
+    await truck.cleanups.pause()
+    await truck.cleanups.resume()
+    await until_held(truck, files)
+    return (began_ns, paused_ns), (paused_ns, time.perf_counter_ns())
+
+
+async def measure_idle_places(site: Site, admin: Any, idle_s: int) -> Row:
+    places = [f"place{number}" for number in range(IDLE_PLACES)]
+    for each in places:
+        await site.upload(each, range(1))
+    async with site.run_cluster(places) as (_, truck):
+        await until_held(truck, IDLE_PLACES)
+        await asyncio.sleep(2)  # the server counts a session when that has ended
+        commits, sessions, _ = await admin.fetchrow(COUNT, DATABASE)
+        await asyncio.sleep(idle_s)
+        later_commits, later_sessions, still_open = await admin.fetchrow(COUNT, DATABASE)
+    assert commits, "the server has not counted the surveys"
+    return {"commits": later_commits - commits, "connections": later_sessions - sessions + still_open}
+
+
+async def measure(folder: Path, server: EmbeddedPostgres, files: int, rounds: int, idle_s: int) -> list[Row]:
+    """Each cluster has a root of its own."""
+    site = Site(folder / "small", server)
+    admin = await asyncpg.connect(site.server_dsn)
+    try:
+        await admin.execute(f"CREATE DATABASE {DATABASE}")
+        idle = await measure_idle_places(site, admin, 3 * idle_s)
+        return [idle, *await measure_acquires(Site(folder / "large", server), files, rounds, idle_s)]
+    finally:
+        await admin.close()
 
 
 def main() -> None:
     given = [int(each) for each in sys.argv[1:]]
     with tempfile.TemporaryDirectory(prefix="garbagetruck-references-") as folder:
         Path(folder).chmod(0o711)  # the server has an account of its own if this runs as root
-        root = Path(folder, "media").resolve()
-        for each in ("photos", "other"):
-            (root / each).mkdir(parents=True)
-        with EmbeddedPostgres(Path(folder, "server"), find_binaries()) as server:
-            rows = asyncio.run(measure(root, server, *given, *SIZES_DEFAULT[len(given) :]))
+        options = {"autovacuum": "off"}  # its commits would count as ours
+        with EmbeddedPostgres(Path(folder, "server"), find_binaries(), options=options) as server:
+            rows = asyncio.run(measure(Path(folder).resolve(), server, *given, *SIZES_DEFAULT[len(given) :]))
     print(json.dumps({"figures": rows}))
 
 

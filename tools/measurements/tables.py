@@ -86,29 +86,23 @@ def azure(plan: Plan) -> Table:
 
 
 def references(plan: Plan) -> Table:
-    files, rounds, referenced = plan.size((10_000, 3, 200_000), (100, 1, 100))
-    taken = plan.take(script("tools/measure_references.py", 300, files, rounds, referenced, needs=("postgres",)))
-
-    def rate(what: str, way: str) -> Line:
-        one = taken.where(way=way)
-        return what, f"{one.number('rate_per_s')} files a second", one.ratio("share")
-
-    def growth(what: str, name: str) -> Line:
-        before, after = (taken.where(referenced=each).number(name) for each in (referenced, 2 * referenced))
-        return f"{what}, as the held files double", f"{before} MiB, then {after} MiB", ""
-
+    files, rounds, idle_s = plan.size((1_000_000, 3, 20), (1_000, 2, 1))
+    taken = plan.take(script("tools/measure_references.py", 400, files, rounds, idle_s, needs=("postgres",)))
+    turns = Rounds(taken.name, [rows for number in range(rounds) for rows in taken.where(round=number).rounds])
+    idle = turns.time("idle_p99_ms")
+    surveying = turns.time("survey_p99_ms")
     return Table(
-        f"In `python tools/measure_references.py`, {files:,} files fall due in each way in turn, in"
-        f" {counted(rounds, 'round')}. The time runs from the first deletion to the last. Afterwards, rows hold"
-        f" {referenced:,} files, and then twice as many.",
-        ("what", "measured", "against outside"),
+        f"In `python tools/measure_references.py`, rows hold {files:,} files. A client acquires one lease after another,"
+        f" in turns while the cluster is idle and while it surveys them, in {counted(rounds, 'round')}.",
+        ("what", "measured"),
         [
-            rate("leases end outside the place", "outside"),
-            rate("leases end in the place, without a row", "no row"),
-            rate("the same, each with a pending row", "pending row"),
-            rate("the undo window of deleted rows ends", "deleted row"),
-            growth("a node's memory", "resident_mib"),
-            growth("a snapshot", "state_mib"),
+            ("a survey takes", turns.time("survey_ms").ranged),
+            ("a lone acquire's p99 on the idle cluster", idle.ranged),
+            ("the same during the survey", surveying.ranged),
+            ("that is, against the idle cluster", (surveying / idle).ranged),
+            ("elections in all rounds", taken.number("elections")),
+            (f"commits of ten idle places in {3 * idle_s} s between surveys", taken.number("commits")),
+            ("their connections in that time", taken.number("connections")),
         ],
     )
 
