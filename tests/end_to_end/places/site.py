@@ -38,12 +38,12 @@ class Site:
         self.truck = None
         self.line = None
 
-    def declare(self):
+    def declare(self, **changes):
         """The nodes read their handlers again when the file changes."""
         secret = self._handlers.with_suffix(".dsn")
         secret.write_text(self.database.dsn())
         secret.chmod(0o600)
-        app = {"kind": "sql", "dsn": {"file": str(secret)}, "references": {"photos": self._declaration}}
+        app = {"kind": "sql", "dsn": {"file": str(secret)}, "references": {"photos": self._declaration | changes}}
         self._handlers.write_text(tomlkit.dumps({"handlers": {"media": self.media.handler, "app": app}}))
         return self
 

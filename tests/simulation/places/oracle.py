@@ -76,7 +76,7 @@ class Oracle:
         self._doubt_s = -1.0
         """When a survey has last met another record."""
         self._owed = set()
-        """The files that the last survey must bring back. One that is claimed waits, since a deletion may be on its way."""
+        """The files that the last survey must bring back. A claimed one waits, as its deletion may be on its way."""
 
     def _fail(self, rule, what):
         self._world.fail(f"rule {rule} ({RULES[rule]}): {what}")
