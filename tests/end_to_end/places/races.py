@@ -4,7 +4,6 @@ Each race has its own file and its own random numbers. It checks what it can see
 """
 
 import asyncio
-import os
 from contextlib import suppress
 
 import asyncpg
@@ -134,7 +133,7 @@ class Race:
     def _write(self, content):
         draft = self._media.folder.with_name(self.name)
         draft.write_bytes(content)
-        os.replace(draft, self._path)
+        draft.replace(self._path)
         self.content = content
 
     async def _save_and_drop(self):

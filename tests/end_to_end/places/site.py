@@ -88,7 +88,6 @@ class Site:
         self.cluster.serve("n1")
         until(lambda: self.truck.status().incarnation == 2)
         self.line("cleanup resume --all-namespaces --yes")
-        self.line("cleanup resume")
         self.line("cleanup resume --all-namespaces --end-wait --yes --reason", "nothing was kept")
 
     @contextmanager

@@ -146,6 +146,7 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.delete_through_rows([deleted], sparing=saved)
 
         site.restore(tmp_path / "backup")
+        site.line("cleanup resume")
         until(lambda: site.read_place().rival, SLOW_S)
         site.line("handler accept app --yes")
         site.delete_through_rows(site.upload(1), sparing=saved)

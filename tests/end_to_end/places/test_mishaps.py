@@ -38,7 +38,7 @@ def test_i19_application_moves_and_the_nodes_are_forgotten(tmp_path, server, dat
         site.until_gone(old, sparing=new)
         site.database = moved
         site.declare()
-        until(lambda: "accept" in site.read_place().blocked_because)
+        until(lambda: "its store has changed" in site.read_place().blocked_because)
         site.line("handler accept app --yes")
         site.until_whole(old + new)
 

@@ -5,7 +5,6 @@ tests/simulation/test_places.py is the short form.
 
 import asyncio
 import itertools
-import os
 import random
 from collections import Counter
 from contextlib import aclosing
@@ -18,9 +17,10 @@ from tests.end_to_end.places import faults, races
 from tests.end_to_end.places.site import SLOW_S, Site
 from tests.end_to_end.places.watching import Watch
 
-RACES = int(os.environ.get("RACES", "3000"))
+RACES = 3_000
 AT_ONCE = 500
-FAULTS = (faults.kill_leader, faults.freeze_leader) * 3 + (faults.crash_database,)
+LEADER_FAULTS = (faults.kill_leader, faults.freeze_leader) * 3
+FAULTS = (*LEADER_FAULTS, faults.crash_database)
 NODES = faults.RAFT | {"GARBAGETRUCK_CLEANUP_ATTEMPT_TIMEOUT": "5s"}
 """A killed leader's claims end sooner."""
 
@@ -36,7 +36,7 @@ def test_i19_3000_races_with_killed_and_frozen_leaders(tmp_path, database, folde
     assert min(endings.values()) >= RACES / 300
     assert counts["deletions"] >= RACES / 5
     assert counts["returns"] >= RACES / 20
-    assert counts["terms"] >= len(FAULTS)
+    assert counts["terms"] > len(LEADER_FAULTS)
     assert counts["approved returns"] <= FAULTS.count(faults.freeze_leader)
 
 
