@@ -3,10 +3,10 @@
 import asyncio
 import os
 import re
+import uuid
 from contextlib import ExitStack
 from types import SimpleNamespace
 
-import asyncpg
 import pytest
 import tomlkit
 from azure.storage.blob import ContainerClient
@@ -32,7 +32,6 @@ GRANTS = (
     + grant("receiver", "client", ["default"], resources=["thumbnails/"])
     + grant("namesake", "client", ["default"], cleanups=["s3://media/"])
 )
-INSERT = "INSERT INTO photos (key, state) VALUES ($1, $2)"
 
 
 def lay_out_node(folder, azurite, database):
@@ -55,7 +54,7 @@ def site(tmp_path_factory):
         azurite = stack.enter_context(AzuriteServer(folder / "azurite"))
         media = stack.enter_context(ContainerClient.from_connection_string(azurite.connection_string, "media"))
         media.create_container()
-        declaration = PHOTOS | {"place": PLACE, "undo_window": "1ms"}
+        declaration = PHOTOS | {"place": PLACE, "undo_window": "4s", "irreversible": True}  # Azurite has no undo
         database = asyncio.run(create_database(stack.enter_context(postgres_server()), {"photos": declaration}))
         node = lay_out_node(folder, azurite, database)
         stack.enter_context(ready_node([*NODE, node.config, "--bootstrap"], folder / "log", os.environ))
@@ -84,6 +83,13 @@ def exists(site, key):
 
 def goes(site, key):
     until(lambda: not exists(site, key))
+
+
+def add_photo(site):
+    """Write a blob in the place, and a row that names it."""
+    key = write(site, f"photos/{uuid.uuid4()} 100% + (ü).jpg")
+    site.database.run("INSERT INTO photos (key) VALUES ($1)", key)
+    return key
 
 
 def stays(site, key):
@@ -168,23 +174,20 @@ def test_grants_name_places_in_containers(site, app, monkeypatch):
 
 @pytest.mark.long
 def test_i19_blob_lives_as_long_as_its_row_or_its_reader(site, app):
-    keys = {}
-    for state in ("saved", "pending"):
-        with app.temp_file(PLACE, suffix=" 100% (ü).jpg") as photo:
-            keys[state] = write(site, photo.get("key"))
-            site.database.run(INSERT, keys[state], state)
-    goes(site, keys["pending"])
-    stays(site, keys["saved"])
-    assert site.database.run("SELECT key FROM photos") == [(keys["saved"],)]
+    with app.temp_file(PLACE, suffix=" 100% (ü).jpg") as draft:
+        abandoned = write(site, draft.get("key"))
+    saved, unread = add_photo(site), add_photo(site)
+    # A blob that no row has named goes only once a row names one that was listed later.
+    until(lambda: add_photo(site) and not exists(site, abandoned), period_s=1)
+    assert exists(site, saved)
     refuses("^INVALID_ARGUMENT .*rows hold the files", app.temp_dir, PLACE)
 
-    with app.use(f"az://media/{keys['saved']}") as read:
+    with app.use(f"az://media/{saved}") as read:
         assert read.lease
         site.database.run("DELETE FROM photos")
-        stays(site, keys["saved"])
-    goes(site, keys["saved"])
-    with pytest.raises(asyncpg.ForeignKeyViolationError):
-        site.database.run(INSERT, keys["saved"], "saved")
+        goes(site, unread)
+        assert exists(site, saved)
+    goes(site, saved)
 
 
 @pytest.mark.long

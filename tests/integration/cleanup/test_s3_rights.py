@@ -20,7 +20,7 @@ from tests.integration.cleanup.vendor_stores import Batching, Google, error
 from tests.integration.ports import reserved_port
 
 PAGE = ROOT / "docs/operations/deploy/clouds.md"
-(POLICY,) = (each for each in blocks(PAGE, "json") if "arn:aws:s3" in each)
+(POLICY,) = (each for each in blocks(PAGE, "json") if "arn:aws:s3" in each and "Statement" in each)
 RIGHTS = [right for each in json.loads(POLICY)["Statement"] for right in each["Action"]]
 NOT_ASKED_BY_MINIO = {"s3:ListBucketVersions", "s3:DeleteObjectVersion"}
 FATAL = {
