@@ -7,14 +7,16 @@ from pathlib import Path
 
 import pytest
 
+import garbagetruck
 from garbagetruck.base.references import Standing
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
-from garbagetruck.cluster.handlers.sql.scripts import format_grant, format_removal
+from garbagetruck.cluster.handlers.sql.scripts import format_removal
 from garbagetruck.survey.databases.opening import open_database
 from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rounds.asking import find_naming_columns
-from tests.support.references import CLEANER, OWNER, TABLES, USER, create_database, postgres_server
+from garbagetruck.testing.fixtures import SHARED, garbagetruck_cluster  # noqa: F401 - a fixture
+from tests.support.references import CLEANER, OWNER, TABLES, create_database, postgres_server
 from tests.unit.survey.rounds import Leader
 
 RECORD = Path(__file__).parent / "6e869917"
@@ -36,13 +38,13 @@ USED, DROPPED, MENTIONED, NEVER_NAMED = (f"{uuid.uuid5(uuid.NAMESPACE_URL, each)
 def server():
     with postgres_server() as server:
         yield server
+    SHARED.close()
 
 
 @pytest.fixture
 def database(server):
     """The role has only what version 0.8 has granted it."""
     database = asyncio.run(create_database(server, {"photos": PHOTOS}, tables=TABLES + MORE_TABLES))
-    run_script(database, f"REVOKE pg_read_all_data FROM {CLEANER}", role=USER)
     run_script(database, (RECORD / "references.sql").read_text())
     for name in (DROPPED, MENTIONED):
         database.run("INSERT INTO photos (key) VALUES ($1)", f"photos/{name}")
@@ -71,7 +73,7 @@ def run_script(database, sql, role=OWNER):
 
 
 def grant(database):
-    run_script(database, format_grant("app", database.dsn()), role=USER)
+    run_script(database, f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {CLEANER}")
 
 
 def test_dropped_values_are_evidence_and_nothing_goes_until_the_triggers_have(database, leader):
@@ -106,6 +108,20 @@ def test_old_grants_get_a_remedy_and_are_enough_for_an_erasure(database, leader)
         leader.survey()
     run_script(database, raised.value.remedy.partition(": ")[2])
     assert "--remove" in leader.survey().summary.obstacle
+
+
+def test_erasure_runs_despite_the_triggers_and_the_old_grants(database, garbagetruck_cluster, tmp_path):  # noqa: F811
+    file = tmp_path / "root/photos" / DROPPED
+    file.parent.mkdir(parents=True)
+    file.touch()
+    database.references = {"photos": PHOTOS | {"place": str(file.parent)}}
+    store = f'[handlers.file]\nroots = ["{tmp_path}/root"]\ntrash = "7d"\n'
+    (tmp_path / "handlers.toml").write_text(store + database.handler_toml(tmp_path))
+    garbagetruck_cluster.load_handlers(tmp_path / "handlers.toml")
+    with garbagetruck.connect_sync() as truck:
+        truck.erase(file, reason="request 17")
+        assert "may not read" in truck.status().places[0].blocked_because
+    assert not file.exists()
 
 
 def test_role_that_may_not_read_the_dropped_values_gets_a_remedy(database, leader):
