@@ -72,7 +72,7 @@ class StoreWatch(ApplyListener):
         self._leading = leading
         self._queue = queue
         self._compared: object = None
-        """The recorded stores as of the last comparison, to detect when they change."""
+        """The recorded stores and places as of the last comparison, to detect when they change."""
         self._voter_stores: dict[str, Sights] = {}
         """The stores that each voting node last reported, by node id.
 
@@ -101,7 +101,7 @@ class StoreWatch(ApplyListener):
 
     @override
     def on_changed(self) -> None:
-        if self._compared != tuple(self._machine.stores().values()):
+        if self._compared != (*self._machine.stores().values(), *self._machine.recorded_places()):
             self.compare()
 
     def compare(self) -> None:
@@ -111,16 +111,15 @@ class StoreWatch(ApplyListener):
         """
         records = self._machine.stores()
         sights = self._registry.stores_by_handler
-        self._compared = tuple(records.values())
+        self._compared = (*records.values(), *self._machine.recorded_places())
         found = {name: compare_with_record(name, sights, records) for name in sights}
         self._on_spelled(
             self._registry.add_placeholder_stores(
                 {name: get_accepted_stores(found[name], records.get(name)) for name in found}
             )
         )
-        wanted = (
-            name for name in list_handlers_to_record(sights, records) if found[name].new and not found[name].problem
-        )
+        used = {name: HandlerStores(name) for name in found if self._has_place(found[name])} | dict(records)
+        wanted = (name for name in list_handlers_to_record(sights, used) if found[name].new and not found[name].problem)
         unrecorded = {name: found[name] for name in wanted if self._registry.get_usable_stores(name)}
         if unrecorded != self._unrecorded:
             self._unrecorded = unrecorded
@@ -136,6 +135,11 @@ class StoreWatch(ApplyListener):
         self._registry.set_store_comparisons(
             found, undecided, recorded={name for name, row in records.items() if row.stores}
         )
+
+    def _has_place(self, comparison: Comparison) -> bool:
+        """Return True if a place lies in one of a handler's stores. Surveys use that handler before any lease does."""
+        starts = tuple(f"{each.spelling}/" for each in comparison.stores if each.spelling)
+        return any(f"{each.target}/".startswith(starts) for each in self._machine.recorded_places())
 
     def _voters(self) -> list[MemberRecord]:
         return [each for each in self._machine.members() if each.role is MemberRole.VOTER]

@@ -1,6 +1,7 @@
 """A call that has waited for its node to catch up derives its targets from the current record of stores (I14, I16)."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import HandlerStores, StoreRecord
-from garbagetruck.cluster.machine.records.operations import RecordStores
+from garbagetruck.cluster.machine.records.operations import RecordPlace, RecordStores
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.replication.applier import Applier
 from tests.support.integrity import restored, state_of
@@ -76,3 +77,27 @@ async def test_replay_of_an_accepted_move_logs_no_error():
         replay(log_of(BEFORE, replace(moved, spelling=BEFORE.spelling)), applier)
     assert registry.is_recorded("probe")
     assert logged == []
+
+
+@pytest.mark.parametrize("place", ["probe:/new", "probe:/new/photos"])
+async def test_i16_store_of_a_place_is_recorded_although_no_lease_has_used_it(place):
+    log = MachineDriver().begin()
+    registry = HandlerRegistry([Registered(SETTINGS, Moved(), built_in=True)])
+    proposed = asyncio.Queue()
+
+    async def submit(operations, **_):
+        proposed.put_nowait(*operations)
+        await asyncio.Future()
+
+    async def fetch_status(_voter):
+        return SimpleNamespace(stores=registry.stores_by_handler)
+
+    node = SimpleNamespace(submit=submit, fetch_status=fetch_status, leading=True)
+    watch = StoreWatch(registry=registry, machine=log.machine, peers=node, leading=node, queue=node, on_spelled=len)
+    for name, target in (("first", "other:/photos"), ("second", place)):
+        log.one(RecordPlace(target, "app", name, f"/{name}/"))
+        watch.on_changed()
+    running = asyncio.create_task(watch.run())
+    operation = await asyncio.wait_for(proposed.get(), 30)
+    running.cancel()
+    assert [each.handler for each in operation.rows] == ["probe"]
