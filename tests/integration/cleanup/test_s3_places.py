@@ -207,7 +207,7 @@ async def test_i20_erased_object_does_not_come_back(minio, place):
     assert (await place.copies(), await place.bring_back(copy), await minio.versions()) == ([], False, [])
 
 
-@pytest.mark.parametrize("server", ["minio_server", "s3_server"])
+@pytest.mark.parametrize("server", ["minio_server", pytest.param("s3_server", marks=pytest.mark.long)])
 async def test_listings_are_complete_across_pages(request, server, monkeypatch):
     monkeypatch.setattr(bucket_place, "PAGE_KEYS_MAX", 3)
     monkeypatch.setattr(s3_store, "PAGE_MAX", 3)
