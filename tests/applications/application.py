@@ -1,8 +1,14 @@
 """Runs one of the applications, on a database and a folder of its own.
 
 Each application is a program. It finds its database in `DATABASE_URL` and its folder in `MEDIA_ROOT`, and does the
-actions that its arguments name: `fill`, which comes first, those of `CHANGES`, and `revert`. Then it prints a JSON
-object with each path that it needs, and why:
+actions that its arguments name: `fill`, which comes first, those of `CHANGES`, and these:
+
+| `add_field` | a migration adds a file field, which takes over some files, and gets new ones |
+| `upload`    | one more file gets a row                                                      |
+| `revert`    | earlier versions of rows come back                                            |
+| `show`      | every page is made, and the files on it are read                              |
+
+Then it prints a JSON object with each path that it needs, and why:
 
 | `row`     | a row's file field has it                       |
 | `derived` | it is a thumbnail of such a file                |
@@ -18,6 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from garbagetruck.survey.places.interface import is_internal_file
 from tests import programs
 from tests.applications.databases import SiteDatabase
 
@@ -52,7 +59,8 @@ class Application:
         self.needed = json.loads(done.stdout)
 
     def list_paths(self):
-        return {str(each.relative_to(self.folder)) for each in self.folder.rglob("*") if each.is_file()}
+        paths = (str(each.relative_to(self.folder)) for each in self.folder.rglob("*") if each.is_file())
+        return {each for each in paths if not is_internal_file(each)}
 
     def list_needed_as(self, *reasons):
         return {path for path, reason in self.needed.items() if reason in reasons}

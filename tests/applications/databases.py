@@ -1,5 +1,6 @@
 """Creates an application's database on a real server, with a role that can only read it."""
 
+import subprocess
 from collections.abc import Callable
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -7,6 +8,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 
+from tests import programs
 from tests.support.applications import postgres_url
 from tests.support.mysql import PASSWORD, running_server
 
@@ -17,7 +19,7 @@ class SiteDatabase(NamedTuple):
     reader_url: str
     """The address of a role that can only read."""
     fingerprint: Callable[[], object]
-    """Returns something that differs once a table or a row has changed."""
+    """Returns something that differs once a row or the schema has changed."""
 
 
 @contextmanager
@@ -25,10 +27,11 @@ def create_in_postgres():
     with postgres_url() as owner, psycopg.connect(owner, autocommit=True) as connection:
         connection.execute(f"CREATE ROLE reader LOGIN PASSWORD '{PASSWORD}'")
         connection.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO reader")
+        connection.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON SEQUENCES TO reader")  # for pg_dump
         parts = urlsplit(owner)
         reader = parts._replace(netloc=f"reader:{PASSWORD}@{parts.hostname}:{parts.port}").geturl()
-        dump = "SELECT schema_to_xml_and_xmlschema('public', true, false, '')::text"
-        yield SiteDatabase(owner, reader, lambda: connection.execute(dump).fetchone())
+        dump = [programs.postgres().folder / "pg_dump", "--restrict-key=same", reader]
+        yield SiteDatabase(owner, reader, lambda: subprocess.check_output(dump))
 
 
 @contextmanager
@@ -42,7 +45,9 @@ def create_in_mariadb():
         )
 
         def fingerprint():
-            tables = ", ".join(name for (name,) in server.run("SHOW TABLES", database="site"))
-            return server.run(f"CHECKSUM TABLE {tables}", database="site")
+            tables = [name for (name,) in server.run("SHOW TABLES", database="site")]
+            questions = [f"SHOW CREATE TABLE {each}" for each in tables]
+            questions += ["SHOW TRIGGERS", f"CHECKSUM TABLE {', '.join(tables)}"]
+            return [server.run(each, database="site") for each in questions]
 
         yield SiteDatabase(server.dsn(owner, "site"), server.dsn(reader, "site"), fingerprint)

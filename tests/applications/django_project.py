@@ -1,12 +1,15 @@
 """What the two Django applications share: their settings, their uploads and their command line."""
 
+import html
 import io
 import json
 import os
+import re
 import sys
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from urllib.parse import unquote
 
 import dj_database_url
 import django
@@ -48,6 +51,23 @@ def create_tables(label):
     Path(MIGRATIONS, "__init__.py").touch()
     call_command("makemigrations", label, verbosity=0)
     call_command("migrate", verbosity=0)
+
+
+def create_later_table(model):
+    with connection.schema_editor() as editor:
+        editor.create_model(model)
+
+
+def list_later_rows(model):
+    return model.objects.all() if model._meta.db_table in connection.introspection.table_names() else []
+
+
+def read_page(page):
+    """Check that each file of the site to which a page links can be read."""
+    links = re.findall(r'"/media/([^"]+)"', page)
+    assert links, page
+    for link in links:
+        assert Path(settings.MEDIA_ROOT, unquote(html.unescape(link))).read_bytes()
 
 
 def make_picture(number):

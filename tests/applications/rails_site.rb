@@ -27,6 +27,7 @@ end
 class Post < ActiveRecord::Base
   belongs_to :blog
   has_one_attached :picture
+  has_one_attached :cover
 end
 
 # What the users do. Active Storage itself removes the files of the blobs that it purges.
@@ -41,7 +42,7 @@ module Actions
     blogs = Array.new(8) { |number| Blog.create!(title: "Blog #{number}") }
     32.times do |number|
       post = blogs[number % blogs.size].posts.create!(title: "Post #{number}", picture: make_picture(number))
-      show(post, tracked: number.odd?) if number % 3 == 0
+      resize(post, tracked: number.odd?) if number % 3 == 0
     end
   end
 
@@ -75,11 +76,24 @@ module Actions
     end
   end
 
+  # A further attachment needs no migration.
+  def add_field
+    Post.order(:id).first(2).each { |post| post.update!(cover: make_picture(300 + post.id)) }
+  end
+
+  def upload
+    Blog.order(:id).first.posts.create!(title: "The latest", picture: make_picture(400))
+  end
+
+  def show
+    Post.find_each { |post| raise "an empty picture" if post.picture.download.empty? }
+  end
+
   # The site has no history.
   def revert; end
 
   def list_needed
-    blobs = Post.all.map { |post| post.picture.blob }
+    blobs = Post.all.flat_map { |post| [post.picture.blob, post.cover.blob] }.compact
     variants = blobs.flat_map { |blob| blob.variant_records.map { |record| record.image.blob } }
     untracked = blobs.map { |blob| ActiveStorage::Variant.new(blob, blob.variant(SMALL).variation).key }
     needed = (blobs + variants).to_h { |blob| [find_path(blob.key), "row"] }
@@ -106,7 +120,7 @@ module Actions
   end
 
   # A tracked variant is a blob with a row. The other kind has no row, and lies in a folder named after its original.
-  def show(post, tracked:)
+  def resize(post, tracked:)
     ActiveStorage.track_variants = tracked
     post.picture.variant(SMALL).processed
   ensure

@@ -1,4 +1,4 @@
-"""`scan` and two surveys on real applications, with a role that can only read."""
+"""`scan`, and a cluster with its declaration, on real applications, with a role that can only read."""
 
 import json
 import re
@@ -12,13 +12,11 @@ from typing import NamedTuple
 import pytest
 
 from garbagetruck.survey.databases.opening import open_database
-from garbagetruck.survey.places.folder import FolderPlace
-from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.surveying import Declared
 from tests.applications.application import CHANGES, fill_application
+from tests.applications.cluster import running_cluster
 from tests.applications.databases import create_in_mariadb, create_in_postgres
 from tests.support.mysql import PASSWORD
-from tests.support.surveys import collect_evidence, list_going
 
 pytestmark = pytest.mark.long
 
@@ -33,6 +31,7 @@ COLUMNS = {
         "django_site_article.attachment",
         "django_site_contract.scan",
         "django_site_photo.image",
+        "django_site_poster.image",
         "django_site_receipt.file",
     },
     "rails": {"active_storage_blobs.key"},
@@ -59,10 +58,11 @@ class Scan(NamedTuple):
     before: object
     after: object
 
+    def accept_suggestions(self):
+        return re.sub(r"^# (?=(?:query|ignore|unnamed) = )", "", self.declaration, flags=re.MULTILINE)
+
     def declare(self, *, with_suggestions):
-        text = self.declaration
-        if with_suggestions:
-            text = re.sub(r"^# (?=(?:query|ignore|unnamed) = )", "", text, flags=re.MULTILINE)
+        text = self.accept_suggestions() if with_suggestions else self.declaration
         (options,) = tomllib.loads(text)["handlers"]["app"]["references"].values()
         del options["place"]
         return Declared(**options)
@@ -105,10 +105,6 @@ def take_fingerprint(application):
     statuses = {each: each.stat() for each in (application.folder, *application.folder.rglob("*"))}
     times = {path: (status.st_size, status.st_mtime_ns) for path, status in statuses.items()}
     return times, application.database.fingerprint()
-
-
-def list_files(application):
-    return Files(FolderPlace(str(application.folder)).list_files())
 
 
 def test_the_application_has_all_that_it_needs_and_some_garbage(application):
@@ -158,21 +154,32 @@ def test_no_draft_or_history_is_suggested_for_ignore(site, application, scan):
     assert ignored.isdisjoint(HISTORIES[site] | {label.partition(".")[0] for label in COLUMNS[site]})
 
 
-def test_two_surveys_around_deletions_let_only_garbage_go(application, scan):
+def test_i19_a_cluster_deletes_most_garbage_and_nothing_else(application, scan):
     """It changes the application, so it comes last."""
-    plain, suggested = scan.declare(with_suggestions=False), scan.declare(with_suggestions=True)
-    with closing(open_database(application.database.reader_url)) as database:
-        before = list_files(application)
-        evidence = [collect_evidence(before, database, each) for each in (plain, suggested)]
-        application.do(*CHANGES)
-        after = list_files(application)
-        going = list_going(after, database, plain, evidence[0])
-        going_as_suggested = list_going(after, database, suggested, evidence[1])
-    garbage = application.list_paths() - set(application.needed)
-    print(f"Of {len(garbage)} files of garbage, {len(going)} go, and {len(going_as_suggested)} as suggested.")
-    assert going
-    assert going <= garbage
-    assert going_as_suggested <= garbage
-    assert len(going_as_suggested) >= 0.9 * len(garbage), garbage - going_as_suggested
-    application.do("revert")
-    assert set(application.needed) <= application.list_paths() - going - going_as_suggested
+    before = application.database.fingerprint()
+    with running_cluster(application, scan.accept_suggestions()) as cluster:
+        cluster.wait_for_survey()
+        assert application.database.fingerprint() == before
+
+        application.do(*CHANGES, "add_field")
+        cluster.wait_for_survey()
+        application.do("upload")  # a file that was never named waits for a newer one
+        before = application.database.fingerprint()
+        cluster.wait_until_settled()
+        assert application.database.fingerprint() == before
+        deleted = cluster.list_deleted()
+        left = application.list_paths() - set(application.needed)
+        print(f"Of {len(deleted | left)} files of garbage, {len(deleted)} have gone. Left: {sorted(left)}")
+        assert deleted.isdisjoint(application.needed)
+        assert set(application.needed) <= application.list_paths()
+        assert len(deleted) >= 0.9 * len(deleted | left), left
+
+        application.do("revert")
+        print("after revert", {k: application.needed[k] for k in deleted & set(application.needed)})
+        assert deleted & set(application.needed) <= application.list_needed_as("derived")
+        cluster.wait_until_settled()
+        print("approvals", cluster.approvals)
+        assert set(application.needed) <= application.list_paths()
+
+    application.do("upload", "replace", "show")
+    assert set(application.needed) <= application.list_paths()

@@ -9,7 +9,7 @@ from reversion.models import Version
 
 from tests.applications import django_project
 from tests.applications.django_project import make_document, make_picture, make_title
-from tests.applications.django_site.models import Album, Article, Contract, Photo, Receipt
+from tests.applications.django_site.models import Album, Article, Contract, Photo, Poster, Receipt, Warranty
 
 
 def fill():
@@ -22,6 +22,8 @@ def fill():
         _add_contract(number)
         _add_article(100 + number)
         Receipt.objects.create(file=make_document(700 + number))
+    for number in range(6):
+        _change_poster(Poster(), 900 + number)
     with reversion.create_revision():
         embedded = Photo.objects.earliest("id").image["large"]
         Article.objects.create(text=f'<p>Look: <img src="{embedded.url}"></p>', attachment=make_document(99))
@@ -43,6 +45,8 @@ def replace():
     for receipt in Receipt.objects.order_by("id")[:3]:
         receipt.file = make_document(800 + receipt.pk)
         receipt.save()
+    for poster in Poster.objects.order_by("id")[:3]:
+        _change_poster(poster, 1000 + Version.objects.count())
 
 
 def delete():
@@ -70,21 +74,44 @@ def roll_back():
         _add_article(504)
 
 
+def add_field():
+    django_project.create_later_table(Warranty)
+    for number, receipt in enumerate(Receipt.objects.order_by("id")[5:10]):
+        Warranty.objects.create(proof=receipt.file.name)
+        receipt.delete()
+        Warranty.objects.create(proof=make_document(1200 + number))
+
+
+def upload():
+    Receipt.objects.create(file=make_document(1300))
+
+
+def show():
+    for row in (*Photo.objects.all(), *Poster.objects.all()):
+        django_project.read_page(f'<a href="{row.image.url}"><img src="{row.image["small"].url}"></a>')
+    for article in Article.objects.all():
+        django_project.read_page(f'{article.text}<a href="{article.attachment.url}">')
+
+
 def revert():
-    """Bring back the first version of every contract and article, also of the deleted ones."""
+    """Bring back the first version of every contract, article and poster, also of the deleted ones."""
     for record in Contract.history.filter(history_type="+"):
         record.instance.save()
     for version in Version.objects.get_for_model(Article).order_by("-id"):
+        version.revert()
+    for version in Version.objects.get_for_model(Poster).order_by("-id"):
         version.revert()
 
 
 def list_needed():
     needed = {record.instance.scan.name: "history" for record in Contract.history.all()}
     needed |= {each.field_dict["attachment"].name: "history" for each in Version.objects.get_for_model(Article)}
+    needed |= {each.field_dict["image"].name: "history" for each in Version.objects.get_for_model(Poster)}
+    needed |= {warranty.proof.name: "row" for warranty in django_project.list_later_rows(Warranty)}
     needed |= {contract.scan.name: "row" for contract in Contract.objects.all()}
     needed |= {article.attachment.name: "row" for article in Article.objects.all()}
     needed |= {receipt.file.name: "row" for receipt in Receipt.objects.all()}
-    for photo in Photo.objects.all():
+    for photo in (*Photo.objects.all(), *Poster.objects.all()):
         needed[photo.image.name] = "row"
         for options in aliases.all().values():
             needed[get_thumbnailer(photo.image).get_thumbnail_name(options)] = "derived"
@@ -95,6 +122,13 @@ def _add_photo(album, number):
     photo = Photo.objects.create(album=album, title=make_title(number), image=make_picture(number))
     LogEntry.objects.log_actions(User.objects.get().pk, [photo], ADDITION)
     _show(photo)
+
+
+def _change_poster(poster, number):
+    with reversion.create_revision():
+        poster.image = make_picture(number)
+        poster.save()
+    _show(poster)
 
 
 def _show(photo):

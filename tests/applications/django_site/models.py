@@ -1,4 +1,4 @@
-"""Photos have thumbnails, contracts and articles each have a kind of history, and receipts have neither."""
+"""Photos have thumbnails, contracts and articles a kind of history each, posters both, and receipts neither."""
 
 import reversion
 from django.db import models
@@ -33,3 +33,17 @@ class Contract(models.Model):
 class Article(models.Model):
     text = models.TextField()
     attachment = models.FileField(upload_to="attachments")
+
+
+@reversion.register
+class Poster(models.Model):
+    image = ThumbnailerImageField(upload_to="posters")
+
+
+class Warranty(models.Model):
+    """Its table is created later."""
+
+    proof = models.FileField(upload_to="receipts")
+
+    class Meta:
+        managed = False

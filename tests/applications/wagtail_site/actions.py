@@ -1,6 +1,7 @@
 """What the editors of the Wagtail site do. Wagtail itself removes the files of images and documents that it deletes."""
 
 from django.contrib.auth.models import User
+from django.test import RequestFactory
 from wagtail.documents.models import Document
 from wagtail.images.models import Image, Rendition
 from wagtail.log_actions import log
@@ -8,7 +9,7 @@ from wagtail.models import Revision, Site
 
 from tests.applications import django_project
 from tests.applications.django_project import make_document, make_picture, make_title
-from tests.applications.wagtail_site.models import EventPage
+from tests.applications.wagtail_site.models import EventPage, Form
 
 
 def fill():
@@ -60,6 +61,23 @@ def roll_back():
         _add_document(502)
 
 
+def add_field():
+    django_project.create_later_table(Form)
+    for number, document in enumerate(Document.objects.order_by("id")[3:6]):
+        Form.objects.create(file=document.file.name)
+        django_project.delete_by_sql(document)
+        Form.objects.create(file=make_document(700 + number))
+
+
+def upload():
+    _add_document(800)
+
+
+def show():
+    for page in _list_pages():
+        django_project.read_page(page.serve(RequestFactory().get("/")).render().text)
+
+
 def revert():
     """Publish the first revision again, of every page whose file has been replaced since."""
     for page in _list_pages():
@@ -72,6 +90,7 @@ def list_needed():
     needed = {each.as_object().brochure.name: "history" for each in Revision.page_revisions.all()}
     needed |= {page.get_latest_revision_as_object().brochure.name: "draft" for page in _list_pages()}
     needed |= {page.brochure.name: "row" for page in _list_pages()}
+    needed |= {form.file.name: "row" for form in django_project.list_later_rows(Form)}
     return needed | {row.file.name: "row" for model in (Image, Rendition, Document) for row in model.objects.all()}
 
 

@@ -12,7 +12,7 @@ from tests.support.references import Site
 REAL_MARK = json.dumps({"founding": "0123456789abcdef", "cluster_id": "test-0", "incarnation": 1})
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def shared():
     """Each `with` block stands for one test."""
     cluster = Cluster(stays=True)
