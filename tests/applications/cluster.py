@@ -17,7 +17,6 @@ class Operator:
     def __init__(self, truck, folder):
         self._truck = truck
         self._start = f"{folder}/"
-        self.approvals = []
 
     def wait_for_survey(self):
         """Wait for a survey that begins after this call, and return it."""
@@ -30,7 +29,7 @@ class Operator:
 
         place = until(find_new_survey, period_s=0.2)
         if place.needs_approval:
-            self.approvals += self._truck.cleanups.approve("app", self._truck.cleanups.approve("app"))
+            self._truck.cleanups.approve("app", self._truck.cleanups.approve("app"))
         return place.survey
 
     def wait_until_settled(self):

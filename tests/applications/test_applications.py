@@ -175,10 +175,8 @@ def test_i19_a_cluster_deletes_most_garbage_and_nothing_else(application, scan):
         assert len(deleted) >= 0.9 * len(deleted | left), left
 
         application.do("revert")
-        print("after revert", {k: application.needed[k] for k in deleted & set(application.needed)})
-        assert deleted & set(application.needed) <= application.list_needed_as("derived")
-        cluster.wait_until_settled()
-        print("approvals", cluster.approvals)
+        cluster.wait_for_survey()
+        assert cluster.list_deleted().isdisjoint(application.needed)
         assert set(application.needed) <= application.list_paths()
 
     application.do("upload", "replace", "show")

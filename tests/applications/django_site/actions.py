@@ -106,15 +106,17 @@ def revert():
 def list_needed():
     needed = {record.instance.scan.name: "history" for record in Contract.history.all()}
     needed |= {each.field_dict["attachment"].name: "history" for each in Version.objects.get_for_model(Article)}
-    needed |= {each.field_dict["image"].name: "history" for each in Version.objects.get_for_model(Poster)}
+    posters = [each.field_dict["image"] for each in Version.objects.get_for_model(Poster)]
+    needed |= {each.name: "history" for each in posters}
     needed |= {warranty.proof.name: "row" for warranty in django_project.list_later_rows(Warranty)}
     needed |= {contract.scan.name: "row" for contract in Contract.objects.all()}
     needed |= {article.attachment.name: "row" for article in Article.objects.all()}
     needed |= {receipt.file.name: "row" for receipt in Receipt.objects.all()}
-    for photo in (*Photo.objects.all(), *Poster.objects.all()):
-        needed[photo.image.name] = "row"
+    pictures = [row.image for row in (*Photo.objects.all(), *Poster.objects.all())]
+    needed |= {each.name: "row" for each in pictures}
+    for picture in (*pictures, *posters):
         for options in aliases.all().values():
-            needed[get_thumbnailer(photo.image).get_thumbnail_name(options)] = "derived"
+            needed[get_thumbnailer(picture).get_thumbnail_name(options)] = "derived"
     return needed
 
 

@@ -66,7 +66,7 @@ def add_field():
     for number, document in enumerate(Document.objects.order_by("id")[3:6]):
         Form.objects.create(file=document.file.name)
         django_project.delete_by_sql(document)
-        Form.objects.create(file=make_document(700 + number))
+        Form.objects.create(file=make_document(900 + number))
 
 
 def upload():

@@ -52,7 +52,7 @@ def test_place_of_a_real_cluster_is_never_taken_over(cluster, truck, tmp_path, m
         with pytest.raises(ClusterError, match=r"belongs to the cluster 'test-0'.*a place of their own"):
             cluster.advance("30d")
         (place,) = truck.status().places
-        assert truck.handlers.accept_stores("app", take_over={place.target: place.rival}).taken_over
+        assert truck.cleanups.accept_stores("app", take_over={place.target: place.rival}).taken_over
     with pytest.raises(garbagetruck.GarbageTruckError):
         truck.erase(photo)
     assert photo.exists()
