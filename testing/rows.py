@@ -2,7 +2,7 @@
 
 While `advance` runs, only cleanups change rows and files. So of the surveys that a real leader would take, most would
 find what the one before has found. Only the others are taken: the first and the last of an `advance`, the one after
-any event, and the one that ends an undo window.
+any event, and those whose search a waiting file needs.
 """
 
 import asyncio
@@ -158,9 +158,9 @@ class Rows:
         elif report and report.has_more:  # the end of a brake is no event, so each wait is twice as long
             wanted_ms = min(2 * taken.at_ms - taken.quiet_since_ms, end_ms)
         next_ms = max(surveyor.next_ms, wanted_ms, taken.at_ms + 1)
-        if report and report.next_search_ms is not None and report.next_search_ms > taken.at_ms:
-            return min(next_ms, report.next_search_ms)
-        return next_ms
+        if report is None or report.next_search_ms is None or report.summary.has_more_missing:
+            return next_ms  # no search could let a file go
+        return min(next_ms, max(report.next_search_ms, taken.at_ms + 1))
 
     async def _survey(self, surveyor: Surveyor) -> None:
         async with self._surveying:

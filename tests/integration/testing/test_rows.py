@@ -84,6 +84,28 @@ def test_paused_place_takes_only_a_few_surveys(cluster, truck, site):
     assert not photo.exists()
 
 
+def test_place_that_awaits_an_approval_takes_only_a_few_surveys(cluster, truck, site):
+    photo = site.upload()
+    site.declare(cluster)
+    site.drop(photo)
+    for number in range(20):
+        site.save(site.media / f"absent-{number}.jpg")
+    before = count_entries(truck)
+    cluster.advance("365d")
+    assert count_entries(truck) - before < 60
+    assert photo.exists()
+
+
+def test_file_whose_window_is_over_before_its_first_search_gets_a_second(cluster, site):
+    site.declare(cluster, unnamed=["*"])
+    garbage = site.write()
+    cluster.advance("30d")
+    assert garbage.exists()
+    site.upload()
+    cluster.advance("1m")
+    assert not garbage.exists()
+
+
 def test_file_follows_a_row_that_a_cleanup_deletes_within_the_advance(cluster, truck, site):
     photo = site.upload()
     site.declare(cluster)

@@ -52,8 +52,9 @@ def test_place_of_a_real_cluster_is_never_taken_over(cluster, truck, tmp_path, m
         with pytest.raises(ClusterError, match=r"belongs to the cluster 'test-0'.*a place of their own"):
             cluster.advance("30d")
         (place,) = truck.status().places
-        assert truck.cleanups.accept_stores("app", take_over={place.target: place.rival}).taken_over
-    with pytest.raises(garbagetruck.GarbageTruckError):
+        truck.cleanups.accept_stores("app", take_over={place.target: place.rival})
+        assert [each.rival for each in truck.status().places] == [""]
+    with pytest.raises(garbagetruck.GarbageTruckError, match="has marked the place"):
         truck.erase(photo)
     assert photo.exists()
     assert mark.read_text() == REAL_MARK
