@@ -10,6 +10,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = "docs/operations/without-clients.md"
+CHECK = "config check --config /etc/garbagetruck/node.toml"
 SHORT_WINDOW = """echo 'undo_window = "4s"' | sudo tee -a /etc/garbagetruck/node.toml"""
 
 
@@ -38,8 +39,8 @@ class Shop:
     def has(self, path):
         return self.site.path("desk", f"/srv/media/{path}").exists()
 
-    def until_told(self, words, command="status"):
-        until(lambda: words in self.site.type(f"sudo garbagetruck {command} || true"), 90, period_s=1)
+    def until_told(self, words, command="status", user="root"):
+        until(lambda: words in self.site.type(f"sudo -u {user} garbagetruck {command} || true"), 90, period_s=1)
 
     def delete(self, path):
         self.until_told("photos.path", f"resource explain /srv/media/{path}")
@@ -82,6 +83,7 @@ def test_i19_files_follow_their_rows_also_after_the_loss_of_the_nodes_disk(shop)
 
     site.type("sudo systemctl stop garbagetruck && sudo find /var/lib/garbagetruck -mindepth 1 -delete")
     site.type("sudo sed -i s/production/production-2/ /etc/garbagetruck/node.toml")
+    shop.until_told("nothing is wrong", CHECK, "garbagetruck")  # the root counts as in use for ten more seconds
     site.follow("Start the node", page=PAGE, part=slice(1, None))
     site.type("sudo garbagetruck namespace set default --grace-min 0s --yes")
     shop.until_told("handler accept")
