@@ -90,7 +90,9 @@ TRIED_BY = {
         "i19_file_that_was_never_named_goes_only_in_a_folder_of_unnamed"
         " lease_says_nothing_of_a_file_that_was_written_after_it"
     ),
-    ("If the cluster cannot list",): "old_grants_get_a_remedy_and_are_enough_for_an_erasure i19_nothing_goes_while_a_column_is_gone",
+    (
+        "If the cluster cannot list",
+    ): "old_grants_get_a_remedy_and_are_enough_for_an_erasure i19_nothing_goes_while_a_column_is_gone",
     ("If many files lose",): "too_many_files_wait_whatever_the_time_and_a_later_limit",
     ("A second cluster that",): "other_founding_changes_nothing_until_it_has_overruled",
     ("If a row names a", "A short name such"): "i19_file_comes_back_and_a_short_name_waits_for_an_approval",
