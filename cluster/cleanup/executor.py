@@ -44,7 +44,7 @@ from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.references.gate import Gate
-from garbagetruck.cluster.cleanup.references.service import NodeReferences
+from garbagetruck.cluster.cleanup.references.surveyors import Surveyors
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Rounds, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
@@ -113,7 +113,7 @@ class CleanupExecutor:
 
     `node_id` identifies the executor in claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because
     a claim also expires while the host sleeps. `on_fatal` stops the node after a bug in the executor; it may be called
-    more than once. Without `references`, the executor knows no place whose files are held by rows.
+    more than once. Without `surveyors`, the executor knows no place whose files are held by rows.
     """
 
     def __init__(
@@ -127,9 +127,9 @@ class CleanupExecutor:
         random: random.Random,
         on_fatal: Callable[[BaseException], None],
         meter: CleanupMeter | None = None,
-        references: NodeReferences | None = None,
+        surveyors: Surveyors | None = None,
     ) -> None:
-        self._references = references
+        self._surveyors = surveyors
         self._ledger = ledger
         self._registry = registry
         self._settings = settings
@@ -203,9 +203,9 @@ class CleanupExecutor:
             watch=self._watch,
             monotonic_ns=self._monotonic_ns,
         )
-        if self._references is not None:
+        if self._surveyors is not None:
             leadership.gate = Gate(
-                self._references,
+                self._surveyors,
                 ledger=self._ledger,
                 busy=self._busy,
                 on_end=partial(self._free_resource, leadership),

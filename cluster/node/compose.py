@@ -384,7 +384,7 @@ class NodeParts:
             random=world.random,
             on_fatal=world.on_fatal,
             meter=core.metrics.cleanups,
-            references=self.references,
+            surveyors=self.references.surveyors,
         )
         self.root_watch = RootWatch(
             cluster_id=identity.cluster_id,

@@ -1,4 +1,7 @@
-"""What the leader tells a round, and what it gets back. Paths are relative to the place, and times are cluster times."""
+"""What the leader tells a round, and what it gets back.
+
+Paths are relative to the place, and times are cluster times.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -163,7 +163,7 @@ class _Round:
                     yield sources[column.label], column
 
     def _read_triggers(self, files: Files) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Note the triggers of version 0.8 as an obstacle. At a first survey, yield the files that they have seen go."""
+        """Note the triggers of version 0.8 as an obstacle. At a first survey, yield the files that they saw go."""
         order = self._order
         for database, declaration, sources in zip(
             self._databases, order.declarations, self._sources.by_declaration, strict=True

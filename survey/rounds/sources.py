@@ -33,6 +33,6 @@ class Sources:
         return [sorted(each.values()) for each in self.by_declaration]
 
     def select_lasting(self, earlier: Header) -> set[int]:
-        """Return the sources whose evidence lasts, because their declaration has dropped no column and has its query."""
+        """Return the sources whose evidence lasts: their declaration still has each column, and its query."""
         lasting: Iterable[list[int]] = (each for each in earlier.declarations if self.labels.keys() >= set(each))
         return {LEASE}.union(*lasting)

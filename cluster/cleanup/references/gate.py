@@ -24,7 +24,7 @@ from garbagetruck.cluster.cleanup.references import naming
 from garbagetruck.cluster.cleanup.references.child import JobError
 from garbagetruck.cluster.cleanup.references.places import Place
 from garbagetruck.cluster.cleanup.references.rulings import CLEAN, NEXT_SURVEY, Claimed, Course, Ruling
-from garbagetruck.cluster.cleanup.references.service import NodeReferences
+from garbagetruck.cluster.cleanup.references.surveyors import Surveyors
 from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.interface import ABSENT
 from garbagetruck.cluster.machine.records import Resource, ResourceKey
@@ -50,13 +50,13 @@ _log = structlog.get_logger(__name__)
 class Gate:
     """The gate for one term of this node as leader. Runs on the executor's loop.
 
-    `busy` is the executor's set of resources that must get no attempt. The gate adds those that it takes, and gives each
-    back through `on_end`. `spawn` starts a task that is cancelled when the leadership ends.
+    `busy` is the executor's set of resources that must get no attempt. The gate adds those that it takes, and gives
+    each back through `on_end`. `spawn` starts a task that is cancelled when the leadership ends.
     """
 
     def __init__(
         self,
-        references: NodeReferences,
+        surveyors: Surveyors,
         *,
         ledger: Ledger,
         busy: set[ResourceKey],
@@ -64,8 +64,8 @@ class Gate:
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
         monotonic_ns: Callable[[], int],
     ) -> None:
-        self._references = references
-        self._places = references.places
+        self._surveyors = surveyors
+        self._places = surveyors.places
         self._ledger = ledger
         self._busy = busy
         self._on_end = on_end
@@ -106,12 +106,12 @@ class Gate:
         return None if None in found else replace(CLEAN, needs_undo=any(each and each.needs_undo for each in found))
 
     def _rule_in(self, place: Place, resource: Resource) -> Ruling | None:
-        if problem := self._references.find_problem_of_plan(place):
+        if problem := self._surveyors.find_problem_of_plan(place):
             return _wait_for(place, Ruling(Course.WAIT, problem, None if resource.erasure_id else BLOCKED_AGAIN_MS))
         paths = naming.list_files(resource.cleanups_left, place.target)
         if not paths:
             return CLEAN
-        surveyor = self._references.get_surveyor(place.target)
+        surveyor = self._surveyors.get(place.target)
         if not resource.erasure_id:
             return _wait_for(place, surveyor.rule(resource))
         if any(map(surveyor.plan.policy.is_excepted, paths)):
@@ -168,7 +168,7 @@ class Gate:
     async def _ask_rows(self, erasures: Sequence[Resource]) -> list[Ruling]:
         files = [[each.target for each in resource.cleanups_left if naming.is_file(each)] for resource in erasures]
         try:
-            columns = await self._references.ask_rows([each for targets in files for each in targets])
+            columns = await self._surveyors.ask_rows([each for targets in files for each in targets])
         except JobError as error:
             return [Ruling(Course.WAIT, f"rows decide about the file, but {error}")] * len(erasures)
         now_ns = self._monotonic_ns()
@@ -201,7 +201,7 @@ class Gate:
 
     def _note(self, resource: Resource, ruling: Ruling) -> None:
         if ruling.course is Course.FORGET:
-            self._references.counts.update((each.target, "held") for each in self._find_places(resource))
+            self._surveyors.counts.update((each.target, "held") for each in self._find_places(resource))
             _log.info("cleanup_referenced", namespace=resource.namespace, resource=resource.name, because=ruling.reason)
 
     # -- Under the claim --------------------------------------------------------------------------------------------
@@ -220,9 +220,7 @@ class Gate:
                 return _refuse_folder(place, resource)
             if is_around or resource.erasure_id or claimed.identity == ABSENT or not naming.is_file(cleanup):
                 continue
-            sighted = self._references.get_surveyor(place.target).find_sighted(
-                naming.to_path(cleanup.target, place.target)
-            )
+            sighted = self._surveyors.get(place.target).find_sighted(naming.to_path(cleanup.target, place.target))
             if sighted is None or sighted != claimed.sighted:
                 return _wait_for(place, Ruling(Course.WAIT, f"{NOT_AS_SURVEYED}, so {NEXT_SURVEY}"))
             return ruling

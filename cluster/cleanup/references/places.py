@@ -30,7 +30,7 @@ from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersEr
 from garbagetruck.cluster.handlers.references import DeclaresPlaces, HoldsPlaces
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import RecordedPlace
-from garbagetruck.cluster.machine.references.place_relations import overlaps, to_real_location
+from garbagetruck.cluster.machine.references.place_relations import is_within, overlaps, to_real_location
 
 PlaceKey = tuple[str, str]
 """The names of a handler and of one of its declarations."""
@@ -40,7 +40,7 @@ _EVERY_FILE = "file:"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """One declaration of a place, as this node sees it. If it has no problem, it is declared and recorded, and has a site."""
+    """One declaration of a place, as this node sees it. One without a problem is declared, recorded and located."""
 
     handler: str
     name: str
@@ -134,6 +134,10 @@ class Places:
 
     def find_declared(self, key: PlaceKey) -> Place | None:
         return next((each for each in self.list_all() if each.key == key and each.declaration), None)
+
+    def find_around(self, target: str) -> Place | None:
+        """Return a declaration of the place that contains `target`."""
+        return next((each for each in self.list_all() if each.target and is_within(target, each.target)), None)
 
     def set_route(self, path: str, route: Route) -> None:
         """Note the paths to which the symbolic links in a declared path lead."""

@@ -5,8 +5,8 @@ A node without a declaration runs no task here but one, which sleeps until its h
 
 import asyncio
 import contextlib
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import override
@@ -19,9 +19,9 @@ from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_in_child
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
-from garbagetruck.cluster.cleanup.references.plans import Plan, describe_rival
 from garbagetruck.cluster.cleanup.references.questions import Questions
 from garbagetruck.cluster.cleanup.references.surveyor import Context, Surveyor
+from garbagetruck.cluster.cleanup.references.surveyors import Surveyors
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -62,16 +62,16 @@ class NodeReferences(ApplyListener):
         run_job: RunJob = run_in_child,
     ) -> None:
         self.places = Places(registry, machine)
-        self.counts: Counter[tuple[str, str]] = Counter()
-        self.context = Context(
+        context = Context(
             machine=machine,
             ledger=ledger,
             registry=registry,
             run_job=run_job,
             boottime_ns=boottime_ns,
             count_pauses=lambda: self._pauses,
-            counts=self.counts,
+            counts=Counter(),
         )
+        self.surveyors = Surveyors(self.places, context, Questions(machine, run_job, run_blocking), leads)
         self._registry = registry
         self._machine = machine
         self._ledger = ledger
@@ -79,8 +79,6 @@ class NodeReferences(ApplyListener):
         self._leads = leads
         self._has_caught_up = has_caught_up
         self._run_blocking = run_blocking
-        self._questions = Questions(machine, run_job, run_blocking)
-        self._surveyors: dict[str, Surveyor] = {}
         self._surveying = asyncio.Semaphore(SURVEYS_AT_ONCE_MAX)
         self._pauses = 0
         """How often the whole cluster was paused or resumed. It is odd while the cluster is paused."""
@@ -93,24 +91,6 @@ class NodeReferences(ApplyListener):
     def on_restored(self) -> None:
         self.places.note_replaced_state()
 
-    # -- What the gate sees -----------------------------------------------------------------------------------------
-
-    def find_problem_of_plan(self, place: Place) -> str:
-        """Return why the place is not even surveyed, or "" if it has a plan."""
-        rival = self._machine.surveys_of(place.target).rival
-        return place.problem or (rival and describe_rival(rival, place.handler))
-
-    def get_surveyor(self, target: str) -> Surveyor:
-        """Return the surveyor of a place that has a plan, and begin one if needed."""
-        plan = self.places.plans[target]
-        if target not in self._surveyors or self._surveyors[target].plan != plan:
-            self._surveyors[target] = Surveyor(plan, self.context)
-        return self._surveyors[target]
-
-    async def ask_rows(self, targets: Sequence[str]) -> dict[str, str]:
-        """Do what `find_naming_columns` does, but raise `JobError`."""
-        return await self._answer(targets, self._questions.ask_rows)
-
     # -- What the API sees ------------------------------------------------------------------------------------------
 
     def list_places(self) -> Sequence[PlaceFacts]:
@@ -119,7 +99,7 @@ class NodeReferences(ApplyListener):
         return tuple(map(self._describe, self.places.list_all()))
 
     def find_place_of(self, target: str) -> PlaceFacts | None:
-        place = self._find_place_of(target)
+        place = self.places.find_around(target)
         return None if place is None else self._describe(place)
 
     def find_place_within(self, target: str) -> PlaceFacts | None:
@@ -129,52 +109,31 @@ class NodeReferences(ApplyListener):
         return None
 
     def is_excepted(self, target: str) -> bool:
-        place = self._find_place_of(target)
+        place = self.places.find_around(target)
         plan = place and self.places.plans.get(place.target)
         return plan is not None and plan.policy.is_excepted(naming.to_path(target, plan.target))
 
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:
         try:
-            return await self._answer(targets, self._questions.recall)
+            return await self.surveyors.recall(targets)
         except JobError as error:
             raise self._explain(targets, error) from error
 
     async def find_naming_columns(self, targets: Sequence[str]) -> Mapping[str, str]:
         try:
-            return await self.ask_rows(targets)
+            return await self.surveyors.ask_rows(targets)
         except JobError as error:
             raise self._explain(targets, error) from error
 
-    async def _answer[AnswerT](
-        self, targets: Sequence[str], ask: Callable[[Plan, Collection[str]], Awaitable[Mapping[str, AnswerT]]]
-    ) -> dict[str, AnswerT]:
-        plans: dict[str, Plan] = {}
-        paths: dict[str, dict[str, str]] = defaultdict(dict)
-        for target in targets:
-            if place := self._find_place_of(target):
-                if problem := self.find_problem_of_plan(place):
-                    raise JobError(problem)
-                plans[place.target] = self.places.plans[place.target]
-                paths[place.target][target] = naming.to_path(target, place.target)
-        answers: dict[str, AnswerT] = {}
-        for key, own in paths.items():
-            found = await ask(plans[key], set(own.values()))
-            answers |= {target: found[path] for target, path in own.items() if path in found}
-        return answers
-
     def _explain(self, targets: Sequence[str], error: JobError) -> RowsUnavailable:
-        place = next(filter(None, map(self._find_place_of, targets)), None)
+        place = next(filter(None, map(self.places.find_around, targets)), None)
         return RowsUnavailable(place.handler if place else "", str(error))
-
-    def _find_place_of(self, target: str) -> Place | None:
-        places = self.places.list_all()
-        return next((each for each in places if each.target and is_within(target, each.target)), None)
 
     def _describe(self, place: Place) -> PlaceFacts:
         known = self._machine.surveys_of(place.target)
         summary = read_summary(known.summary)
-        surveyor = self._surveyors.get(place.target) if self._leads() else None
-        problem = self.find_problem_of_plan(place) or (surveyor and surveyor.problem) or (summary and summary.obstacle)
+        counts = self.surveyors.counts
+        problem = self.surveyors.find_problem_of_plan(place) or self.surveyors.find_problem_of_survey(place)
         facts = PlaceFacts(
             handler=place.handler,
             name=place.name,
@@ -182,10 +141,10 @@ class NodeReferences(ApplyListener):
             target=place.target,
             is_declared=place.declaration is not None,
             is_recorded=place.target in self.places.recorded,
-            problem=problem or "",
-            files_held=self.counts[place.target, "held"],
-            files_handed_over=self.counts[place.target, "handed_over"],
-            files_brought_back=self.counts[place.target, "brought_back"],
+            problem=problem or (summary.obstacle if summary else ""),
+            files_held=counts[place.target, "held"],
+            files_handed_over=counts[place.target, "handed_over"],
+            files_brought_back=counts[place.target, "brought_back"],
             summary=summary,
             is_approved=summary is not None and summary.ended_ms <= known.approved_ms,
             rival=known.rival,
@@ -251,28 +210,18 @@ class NodeReferences(ApplyListener):
 
     async def _survey_if_due(self, key: PlaceKey) -> None:
         """The first declaration of a place does this for all. The survey ends early if it can no longer count."""
-        surveyor = self._find_surveyor(key)
+        surveyor = self.surveyors.find(key)
         if surveyor is None or surveyor.next_ms > self._ledger.clock_ms() or not self._ledger.is_leading():
             return
 
         def is_current() -> bool:
-            return self._find_surveyor(key) is surveyor
+            return self.surveyors.find(key) is surveyor
 
         async with self._surveying, asyncio.TaskGroup() as group:
             surveying = group.create_task(surveyor.survey(is_current))
             while is_current() and not surveying.done():
                 await asyncio.wait([surveying], timeout=LOOK_EVERY_S)
             surveying.cancel()
-
-    def _find_surveyor(self, key: PlaceKey) -> Surveyor | None:
-        place = self.places.find_declared(key)
-        if not self._leads():
-            self._surveyors.clear()
-            return None
-        if place is None or self.find_problem_of_plan(place):
-            return None
-        first = self.places.plans[place.target].declarations[0]
-        return self.get_surveyor(place.target) if (first.handler, first.name) == key else None
 
     # -- For the cluster of applications' tests, which runs nothing in the background ---------------------------------
 
@@ -285,7 +234,7 @@ class NodeReferences(ApplyListener):
             await self._record(key)
 
     def list_surveyors(self) -> list[Surveyor]:
-        return list(filter(None, map(self._find_surveyor, self._list_keys())))
+        return list(filter(None, map(self.surveyors.find, self._list_keys())))
 
     def list_configuration_problems(self) -> list[tuple[str, str]]:
         """Return (label, problem) for each declaration that matches no single store, or cannot be recorded."""

@@ -3,7 +3,7 @@
 Invariants (I19):
 
 - Nothing follows from a survey until the cluster has noted it.
-- A file goes only on the last survey, while that is fresh, and only if it began after the last lease and the last pause.
+- A file goes only on the last survey, while that is fresh, and if it began after the last lease and the last pause.
 - A survey that fails ends what the one before it has allowed.
 """
 

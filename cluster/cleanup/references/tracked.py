@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.records import Cause, Resource, ResourceKey, R
 from garbagetruck.cluster.machine.references.place_relations import is_within, overlaps
 
 Life = tuple[int, int, str]
-"""A resource's generation, when its last lease ended, and whose that was. A ruling holds only while they stay the same."""
+"""A resource's generation, when its last lease ended, and whose that was. A ruling ends if any of them changes."""
 
 
 def get_life(resource: Resource) -> Life:

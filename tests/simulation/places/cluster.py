@@ -107,7 +107,7 @@ class Node:
             monotonic_ns=self.process.clock.monotonic_ns,
             random=self._chance,
             on_fatal=lambda error: world.fail(f"{name} has met a bug: {error!r}"),
-            references=self._references,
+            surveyors=self._references.surveyors,
         )
         self.process.loop.start(self._serve())
 

@@ -115,7 +115,7 @@ def declaring(place, database=None, handler="app", **options):
 
 
 class Stage(Leader):
-    """Nothing runs in the background but the executor. `after_job` is called between a job and the use of its result."""
+    """Nothing runs in the background but the executor. `after_job` is called before the result of a job is used."""
 
     def __init__(self, handlers, driver):
         super().__init__(HandlerRegistry(handlers), driver)
@@ -144,7 +144,7 @@ class Stage(Leader):
             monotonic_ns=loop_clock(),
             random=Random(1),
             on_fatal=self.errors.append,
-            references=self.references,
+            surveyors=self.references.surveyors,
         )
 
     async def _run_job(self, job):

@@ -119,7 +119,7 @@ async def test_next_term_asks_about_what_the_last_one_had_taken(stage, file, mon
         asked.extend(targets)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(stage.references, "ask_rows", hang)
+    monkeypatch.setattr(stage.references.surveyors, "ask_rows", hang)
     erase(stage, file)
     stage.ledger.advance(1)
     await eventually(lambda: asked)
