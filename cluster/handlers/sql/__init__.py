@@ -9,9 +9,7 @@ from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.handlers.sql.options import Catalogue, read_sql_options
 from garbagetruck.survey.databases.opening import find_kind
 
-_DRIVERS: Mapping[str | None, tuple[str, str]] = frozendict(
-    postgresql=("asyncpg", "postgres"), mysql=("pymysql", "mysql")
-)
+_DRIVERS = frozendict(postgresql=("asyncpg", "postgres"), mysql=("pymysql", "mysql"))
 """The module and the extra that each kind of database needs."""
 
 
@@ -20,7 +18,7 @@ def make_sql_handler_factory(run_blocking: RunBlocking) -> Callable[[Mapping[str
 
     def create_handler(options: Mapping[str, object], name: str) -> Handler:
         sql_options = read_sql_options(name, options)
-        if driver := _DRIVERS.get(find_kind(sql_options.dsn)):
+        if driver := _DRIVERS.get(find_kind(sql_options.dsn) or ""):
             require_extra(name, *driver)
         return SqlHandler(name, sql_options, Catalogue(name, sql_options), run_blocking)
 
