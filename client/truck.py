@@ -180,8 +180,9 @@ class Truck(Leases, TemporaryCalls, Openable):
         """Delete a thing for good, with its copies in the trash and its versions in a bucket, and wait for that.
 
         From now on, new leases, tickets and keeps of the thing are refused. Open blocks, locks, heartbeats and timers
-        of up to an hour finish first, so call this after your own block. Holds, pauses, brakes and rows that hold the
-        thing delay it, too. Each call erases whatever has the name then. It needs a grant with the verb `operate`.
+        of up to an hour finish first, so call this after your own block. Holds, pauses and brakes delay it, too. A
+        file that a row names is refused with `TargetInUse`. Each call erases whatever has the name then. It needs a
+        grant with the verb `operate`.
 
         Args:
             thing: A path, an object's URL, the name of a resource, or the `Temporary` of a block. Given the

@@ -596,7 +596,7 @@ class Cleanups(Service):
         """List the cleanups that are running, are dead letters, or would start soon if nothing changed.
 
         The oldest resource comes first. If something blocks a cleanup for longer than `within`, its `blocked_by` is
-        set. A file that only a deleted row holds has no resource yet: the first page's `places` counts such files.
+        set. A file in its undo window has no resource yet: the first page's `places` counts such files.
 
         Args:
             within: How far to look ahead.

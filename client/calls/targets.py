@@ -65,9 +65,9 @@ class Inspection(list[TargetStanding]):
     keeps_since_wall_ms: int = 0
     """`keeps_since_ms` in milliseconds since 1970, or 0 if unknown."""
     in_places: frozenset[str] = frozenset()
-    """The targets in a place whose files rows hold. The node has asked the database about each of them."""
+    """The targets in a place whose files rows hold."""
     held_by_rows: frozenset[str] = frozenset()
-    """Those of them that a row, a row in its undo window, or the option `except` holds."""
+    """Those of them that the last survey has found held, has found in their undo window, or has not seen."""
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}

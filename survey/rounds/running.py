@@ -96,13 +96,13 @@ class _Round:
 
     def _look(self) -> Seen:
         order = self._order
-        if not order.policy.irreversible:
-            self._obstacle = self._store.find_undo_problem()
         files = Files(self._store.list_files())
         listed = len(files)
         keys = array("Q", map(self._hashes.of_path, files.list_raw_paths()))
         linked = self._store.list_linked() | self._list_files_of_databases()
         ownership.require_no_rival(self._store, order.owner)  # the listing has found the marks below the place
+        if not order.policy.irreversible:
+            self._obstacle = self._store.find_undo_problem()
         self._copies = self._list_copies(keys)
         self._add(files, keys, (each.file for each in self._copies))
         absent = {self._hash(path): path for path in (*order.ended, *order.orphans)}

@@ -76,6 +76,25 @@ def test_i19_file_that_has_come_back_is_read_as_before(declare):
     site.truck.resources.hold(str(file), reason="a lawsuit")
 
 
+def test_i19_storage_class_that_leases_each_upload_goes_on_working(site):
+    """The guide of 0.8 has such a class for Django, which creates the file in its own way."""
+
+    def save():
+        with site.truck.temp_file(site.media / "2027", suffix="_cat.jpg", grace="1d") as upload:
+            upload.path.unlink()
+            return site.write(f"2027/{upload.path.name}")
+
+    rolled_back = save()
+    site.advance("2h")
+    saved = save()
+    site.save(saved)
+    site.advance("10d")
+    assert (rolled_back.exists(), saved.exists()) == (False, True)
+    site.drop(saved)
+    site.advance("10d")
+    assert not saved.exists()
+
+
 def test_approval_lets_go_only_the_files_that_were_shown(site):
     shown, later = ([site.upload() for _ in range(4)] for _ in range(2))
     site.advance("1h")

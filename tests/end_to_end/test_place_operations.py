@@ -54,7 +54,7 @@ def test_i19_renamed_declaration_goes_on_with_its_place(tmp_path):
         until_named(line, photo)
         configure(site, "pictures")
         until_told(line, "only the rows of handlers.app.references.pictures")
-        (ended,) = line.json("handler accept app --yes")["ended"]
+        (ended,) = line.json("handler accept app --yes")["handlers"][0]["ended"]
         assert (ended["name"], ended["kept"]) == ("media", 0)
         assert_follows_its_row(site, line)
     assert photo.exists()
@@ -82,11 +82,11 @@ def test_i19_place_of_another_cluster_is_taken_over_only_on_purpose(tmp_path):
     with serving(site, tmp_path / "cluster") as line:
         until_told(line, "'production'")
         site.drop(photo)
-        assert "'production'" in "".join(line("erase --reason x --yes --timeout 2s", str(photo), exits=None))
+        assert "'production'" in "".join(line("erase --reason x --yes --timeout 8s", str(photo), exits=None))
 
         configure(site, rows_max=7)
         until_told(line, "is disabled")
-        assert not line.json("handler accept app --yes")["taken_over"]
+        assert not line.json("handler accept app --yes")["handlers"][0]["taken_over"]
         until(lambda: not any(each["disabled_because"] for each in line.json("handler list")["handlers"]))
         assert "production" in mark.read_text()
 

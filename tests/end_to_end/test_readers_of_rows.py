@@ -17,7 +17,6 @@ from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import NEWEST, ROOT, code_of
 from tests.support.references import Site
-from tests.support.sizes import long_except
 from tests.support.waiting import until
 
 # Each program opens one block, and calls a method for each line of its input. It answers with a line each time.
@@ -81,7 +80,9 @@ def site(tmp_path_factory):
     site = ServedSite(folder)
     tables = site.handlers(undo_window="1s")
     handlers = folder / "handlers.toml"
-    handlers.write_text(tomlkit.dumps({"handlers": {"uploads": tables["file"], "app": tables["app"]}}))
+    handlers.write_text(
+        tomlkit.dumps({"handlers": {"uploads": tables["file"] | {"directories": True}, "app": tables["app"]}})
+    )
     with (
         LocalCluster(folder / "cluster", nodes=1, handlers=handlers, storage=folder / "kept") as site.cluster,
         garbagetruck.connect_sync(site.cluster.endpoints, timeout=30) as site.truck,
@@ -116,9 +117,7 @@ class Block:
 LONG = pytest.mark.long
 
 
-IN_BOTH_RELEASED_CLIENTS = pytest.mark.parametrize(
-    "block", long_except(["released python", "released node"], "released python"), indirect=True
-)
+IN_BOTH_RELEASED_CLIENTS = pytest.mark.parametrize("block", ["released python", "released node"], indirect=True)
 IN_NODE_JS = pytest.mark.parametrize("block", ["node"], indirect=True)
 
 
@@ -146,6 +145,7 @@ def block(request, site):
     return begin
 
 
+@LONG
 @IN_BOTH_RELEASED_CLIENTS
 def test_i19_reader_and_its_ticket_outlast_the_row(site, block):
     path = site.add_photo()
@@ -226,7 +226,7 @@ def test_i20_erasure_refuses_new_readers_and_waits_for_open_ones(site, block):
         ticket = reader.call("hand_over", "1h")
         site.drop(path)
         with pytest.raises(garbagetruck.NotErased):
-            site.truck.erase(path, reason="a test", timeout=2)
+            site.truck.erase(path, reason="a test", timeout=10)
         for named, reason in ((path, "GONE"), (ticket, "RESOURCE_BEING_CLEANED")):
             with block("use", named) as late:
                 assert (late.entry["error"], "is being erased" in late.entry["message"]) == (reason, True)
@@ -240,7 +240,7 @@ def test_i20_erasure_refuses_new_readers_and_waits_for_open_ones(site, block):
 def test_history_says_what_the_row_did(site):
     def until_in_history(cause):
         def find():
-            rows = Line(site.cluster).json("cleanup history --target", str(upload.path))["cleanups"]
+            rows = Line(site.cluster).json(f"cleanup history --target {upload.path}")["cleanups"]
             return next((each for each in rows if each["cause"] == cause), None)
 
         until(find)

@@ -200,6 +200,13 @@ async def test_i19_client_that_cannot_show_a_surprise_does_not_approve_it(api, r
     assert "upgrade" in told.message
 
 
+async def test_nobody_is_told_during_an_upgrade_that_nothing_waits():
+    async with stand(level=13) as api:
+        declare(api)
+        assert (await refusal(shown_by(api))).reason == "FEATURE_NOT_ENABLED"
+        assert [each.HasField("survey") for each in (await status_of(api)).places] == [False]
+
+
 async def test_any_handler_of_a_shared_place_approves_through_any_node(api, rows):
     record(api, SHOP)
     survey(api, **EXCESS)
