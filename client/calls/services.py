@@ -887,7 +887,7 @@ class Cleanups(Service):
             cleanup_pb2.AcceptStoresRequest,
             handlers=handlers,
             end_places=end_places,
-            take_over=[{"target": target, "rival": rival} for target, rival in (take_over or {}).items()],
+            take_over=[cleanup_pb2.Takeover(target=target, rival=rival) for target, rival in (take_over or {}).items()],
         )
         return records_from_messages(AcceptedStores, answer.message.handlers)
 

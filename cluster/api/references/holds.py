@@ -75,7 +75,9 @@ def _choose_resource(call: Call, file: RowFile) -> Resource | None:
 async def _find_file_to_hold(call: Call, text: str) -> RowFile | None:
     """Do what `_find_file` does, but leave out an upload that has the name `text`."""
     file = await _find_file(call, text)
-    owner = file and call.node.machine.find_ownership(file.cleanup.target).owner
+    if file is None:
+        return None
+    owner = call.node.machine.find_ownership(file.cleanup.target).owner
     is_upload = owner is not None and not row_files.is_left_to_rows(owner) and owner.key == (call.namespace, text)
     return None if is_upload else file
 
