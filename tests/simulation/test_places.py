@@ -14,10 +14,13 @@ COUNTS_MIN = {"races": 150, "deletions": 80, "returns": 40, "erasures": 5, "leas
 
 @sized("runs", 3, 15)
 def test_i19_every_row_has_its_file(seed, runs):
+    late_records = 0
     for each in range(seed, seed + runs):
         run = Run(each).play()
         assert not run.failures, "\n".join([f"seed {each}", *run.world.history[-30:]])
         assert all(run.counts[what] >= least for what, least in COUNTS_MIN.items()), f"seed {each}: {run.counts}"
+        late_records += run.counts["records of deposed leaders"]
+    assert late_records
 
 
 @pytest.mark.parametrize("name", MUTANTS)

@@ -25,6 +25,8 @@ RULES = {
     12: "erasures",
 }
 FRESH_S = 300
+IN_FLIGHT_S = 1
+"""A deletion so soon after a survey may rest on the one before. If the record was lost, it is as doubtful as those."""
 
 
 @dataclass(kw_only=True)
@@ -37,6 +39,8 @@ class Survey:
     timelines: list
     has_other_record: bool
     """True if the record was not the one that the last counted survey had left."""
+    record: bytes | None
+    """The record that it has found, or written."""
     leased: set
     named: dict
     """The paths in each handler's declared column."""
@@ -88,7 +92,6 @@ class Oracle:
         """Note what a job of this node sees."""
         site = self._site
         tables = self._databases.values()
-        is_own = node.databases is self._databases
         if is_round and self._surveys and self._surveys[-1].node is node is node.cluster.leader:
             self._check_returns()
         self._watched = Survey(
@@ -96,11 +99,13 @@ class Oracle:
             began_s=site.now_s,
             is_complete=not (site.is_listing_broken or any(each.are_pages_forbidden for each in tables)),
             timelines=[each.timeline for each in tables],
-            has_other_record=is_own and site.record != self._record,
+            has_other_record=site.record != self._record,
+            record=site.record,
             leased=set(self.leased),
             named={handler: set(each.keys) for handler, each in self._databases.items()},
         )
         yield self._watched
+        self._watched.record = node.job.record or self._watched.record
 
     def note_listing(self, files):
         self._watched.listed = self._watched.listed or {each.path: each for each in files}
@@ -126,16 +131,13 @@ class Oracle:
         if survey.has_other_record:
             self._doubt_s = self._site.now_s
             self._ever_forgotten.update(survey.listed.values())
-        self._record = self._site.record
+        self._record = survey.record
         self._surveys.append(survey)
         self.counts["surveys"] += 1
         self._world.note(f"the survey of {survey.began_s:.3f} s counts; another record: {survey.has_other_record}")
-        self._owed = {
-            file
-            for file, deleted_s in self._deleted.items()
-            if self._doubt_s < deleted_s < survey.began_s and survey.names(file.path) and file.path not in survey.listed
-        }
-        self._owed = {each for each in self._owed if not survey.node.cluster.is_claimed(each.path)}
+        known = (file for file, at_s in self._deleted.items() if self._doubt_s + IN_FLIGHT_S < at_s < survey.began_s)
+        wanted = (each for each in known if survey.names(each.path) and each.path not in survey.listed)
+        self._owed = {each for each in wanted if not survey.node.cluster.is_claimed(each.path)}
 
     def list_surveys(self):
         return list(self._surveys)
