@@ -182,15 +182,14 @@ class Store:
     ) -> tuple[list[ObjectVersion], Fields]:
         """Return a page of what `_list_current_objects` lists, and the markers of the next one, if there is one."""
         arguments = {"prefix": prefix, "max-keys": str(size)} | markers
-        needs_versions = "key-marker" in markers
-        if not needs_versions:
+        if "key-marker" not in markers:
             page = await self._fetch_page("list_objects_v2", bucket, arguments)
             self._detect_store_product(page.headers)
-            needs_versions = self._is_seaweedfs and not markers and bool(await self.get_versioning_status(bucket))
-        if needs_versions:
-            page = await self._fetch_page("list_object_versions", bucket, arguments)
-            _require_plain_next_key(page)
-        return _parse_current_objects(page), _find_next_markers("the listing", page, arguments)
+            if markers or not self._is_seaweedfs or not await self.get_versioning_status(bucket):
+                return _parse_current_objects(page), _find_next_markers("list_objects_v2", page, arguments)
+        page = await self._fetch_page("list_object_versions", bucket, arguments)
+        _require_plain_next_key(page)
+        return _parse_current_objects(page), _find_next_markers("list_object_versions", page, arguments)
 
     async def iter_versions(self, bucket: str, prefix: str) -> AsyncGenerator[list[ObjectVersion]]:
         """Yield all versions and delete markers with this prefix, page by page. A key's newest data comes first."""
