@@ -60,7 +60,7 @@ class Application:
         pages.Reader(self.folder, "", DATABASE_URL="sqlite:app.db", **variables).run(command)
 
     def declare(self, options="", *, has_columns=True):
-        """Start the cluster with what the scan has written, these options, and the trash that a real node would have."""
+        """Start the cluster with the scan's file, these options, and the trash that a real node would have."""
         written = self.handlers.read_text().replace('kind = "file"', 'kind = "file"\ntrash = "7d"')
         self.handlers.write_text((written if has_columns else re.sub("(?m)^columns = .*", "", written)) + options)
         self.cluster.load_handlers(self.handlers)
