@@ -189,7 +189,7 @@ def test_i19_place_has_no_temporary_or_leased_folder(site, block):
     with block("use", folder) as reader:
         assert "call `use` on each of its files" in reader.entry["message"]
     with pytest.raises(garbagetruck.InvalidArgument, match="no folder in or around"):
-        site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("file", path=str(site.media)))
+        site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("uploads", path=str(site.media)))
 
 
 @LONG
