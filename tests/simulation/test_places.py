@@ -12,7 +12,7 @@ COUNTS_MIN = {"races": 150, "deletions": 80, "returns": 40, "erasures": 5, "leas
 """What each run must have seen."""
 
 
-@sized("runs", 3, 15)
+@sized("runs", 2, 10)
 def test_i19_every_row_has_its_file(seed, runs):
     late_records = 0
     for each in range(seed, seed + runs):

@@ -140,7 +140,7 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.line("cleanup pause")
         site.truck.release([site.truck.acquire(each, ttl="1h", cleanup=folder.format_cleanup(each)) for each in saved])
         site.line("snapshot save", str(tmp_path / "backup"))
-        site.declare()
+        site.declare().until_surveyed()
         site.line("cleanup resume")
         (deleted,) = site.upload(1)
         site.delete_through_rows([deleted], sparing=saved)

@@ -9,6 +9,7 @@ from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rounds import judging, ownership, running, surprises, windows
 from garbagetruck.survey.rounds.record import Record
 from tests.simulation.places.faults import Faults
+from tests.simulation.places.site import TARGET
 
 
 class Mutant(NamedTuple):
@@ -93,15 +94,14 @@ def the_application_never_moves(patch):
 
 @mutant(7, "it has left no copy")
 def cleanup_now_skips_the_undo(patch):
-    wrap(patch, gate.Gate, "decide", lambda decide, *arguments: replace(decide(*arguments), needs_undo=False))
+    patch.setattr(gate.Gate, "is_in_place", lambda *_: False)
 
 
 @mutant(7, "not the file that the last survey has listed")
 def any_file_at_the_path_goes(patch):
     def decide_blindly(decide, self, claimed):
         path = dict(claimed.resource.cleanup.parameters)["key"]
-        (each,) = self._references.list_surveyors()
-        return decide(self, replace(claimed, sighted=each.find_sighted(path)))
+        return decide(self, replace(claimed, sighted=self._surveyors.get(TARGET).find_sighted(path)))
 
     wrap(patch, gate.Gate, "decide", decide_blindly)
 
