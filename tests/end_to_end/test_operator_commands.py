@@ -441,7 +441,7 @@ def moved_root(operator):
     until_gone(root.with_name("new") / "second")
 
 
-@follows("handler list", "handler approve", "handler accept")
+@follows("handler list", "handler approve", "namespace set default --resources-max 100", "handler accept")
 def deleted_rows(operator):
     site = operator.site
     (place := site.root / "photos").mkdir()
@@ -461,7 +461,11 @@ def deleted_rows(operator):
         assert "approval" in operator.follow(said, "handler list")
         assert all(each.exists() for each in files)
         lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
+        operator.run("garbagetruck namespace set default --resources-max 1")
         assert "5 files" in operator.follow(said, "handler approve")
+        said = operator.until_told("as many resources as its quota allows")
+        assert all(each.exists() for each in files)
+        operator.follow(said, "--resources-max", NUMBER="100")
         until_gone(*deleted)
 
         (site.folder / "cluster.toml").write_text(without_rows)

@@ -12,6 +12,7 @@ from itertools import batched
 
 import structlog
 
+from garbagetruck.base.commands import PROGRAM, format_inline
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.references import naming
 from garbagetruck.cluster.cleanup.references.child import JobError
@@ -60,6 +61,15 @@ class Handover:
         quota = namespace.limits.resources_max
         free = quota - self._machine.usage(self._namespace).resources
         return max(0, min(min(ORPHANS_MAX, max(1, int(quota * QUOTA_SHARE))) - waiting_orphans, free))
+
+    def describe_full_quota(self) -> str:
+        """Return the remedy if the namespace can take no further resource, or else ""."""
+        name = self._namespace
+        namespace = self._machine.namespace(name)
+        if namespace is None or self._machine.usage(name).resources < namespace.limits.resources_max:
+            return ""
+        raising = format_inline(PROGRAM, "namespace", "set", name, "--resources-max", "NUMBER")
+        return f"its namespace {name} has as many resources as its quota allows; raise that with {raising}"
 
     async def make_orphans(self, paths: Iterable[str], on_made: Callable[[Resource], None]) -> None:
         for group in batched(paths, GROUP_MAX):

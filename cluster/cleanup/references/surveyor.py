@@ -104,6 +104,12 @@ class Surveyor:
     def last_report(self) -> Report | None:
         return None if self._last is None else self._last.report
 
+    def describe_blockage(self) -> str:
+        """Return why files do not go. A full quota stops no ruling, because every cleanup makes room."""
+        last = self._last
+        lacks_room = last is not None and last.report.has_more and not last.report.due and not last.report.returns
+        return self.problem or (self.handover.describe_full_quota() if lacks_room else "")
+
     # -- Rulings ------------------------------------------------------------------------------------------------------
 
     def rule(self, resource: Resource) -> Ruling:

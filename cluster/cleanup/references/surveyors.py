@@ -29,9 +29,9 @@ class Surveyors:
         return place.problem or (rival and describe_rival(rival, place.handler))
 
     def find_problem_of_survey(self, place: Place) -> str:
-        """Return why the place's latest survey has failed. Only the leader knows."""
+        """Return why the place's latest survey has failed, or cannot be acted on. Only the leader knows."""
         surveyor = self._by_target.get(place.target)
-        return surveyor.problem if surveyor is not None and self._leads() else ""
+        return surveyor.describe_blockage() if surveyor is not None and self._leads() else ""
 
     def get(self, target: str) -> Surveyor:
         """Return the surveyor of a place that has a plan, and begin one if needed."""

@@ -5,7 +5,7 @@ import pytest
 from garbagetruck.base.units import HOUR_MS, MINUTE_MS, NS_PER_MS
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
 from garbagetruck.cluster.cleanup.references import handover, schedule
-from garbagetruck.cluster.machine.records import ResourceState
+from garbagetruck.cluster.machine.records import NamespaceLimits, ResourceState
 from garbagetruck.cluster.machine.records.operations import ApproveSurvey, OverruleRival
 from garbagetruck.survey.places.interface import MARK
 from tests.unit.cleanup.references.stage import (
@@ -160,6 +160,19 @@ async def test_few_orphans_wait_at_a_time(stage, rows, photos, monkeypatch):
     await stage.survey()
     await stage.clean()
     assert not any(each.exists() for each in files)
+
+
+async def test_full_quota_is_shown_while_a_file_waits_for_it(stage, dropped, tmp_path):
+    stage.driver.one(stage.acquiring(("file", {"path": str(tmp_path / "other")})))
+    stage.driver.one(stage.driver.holding("r"))
+    stage.driver.settings(limits=NamespaceLimits(resources_max=1))
+    await stage.survey()
+    assert stage.problem == ""
+    await stage.settle()
+    assert "namespace set default --resources-max" in stage.problem
+    stage.driver.settings(limits=NamespaceLimits(resources_max=2))
+    await stage.settle()
+    assert (stage.problem, dropped.exists()) == ("", False)
 
 
 @pytest.mark.parametrize("name", ["100% #1 (ü).jpg", "/".join(["x" * 200] * 5)], ids=["odd", "long"])
