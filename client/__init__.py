@@ -7,6 +7,7 @@ adds the types of the records that calls return. Every name in `__all__` is part
 from garbagetruck.base.hosts import HostError, host_id
 from garbagetruck.base.quorum import Quorum
 from garbagetruck.base.reasons import WarningDetail
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.base.space import Space
 from garbagetruck.client.calls.snapshots import Snapshot, SnapshotCheck
 from garbagetruck.client.calls.targets import Inspection, Standing, TargetStanding
@@ -98,7 +99,6 @@ from garbagetruck.client.records.places import (
     FileCount,
     HandlerPlace,
     PlaceApproval,
-    PlacePreview,
     PlaceSurvey,
 )
 from garbagetruck.client.records.story import FileRows, Obstacle, Story

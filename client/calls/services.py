@@ -9,6 +9,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
 from garbagetruck.client.connection.connection import Reply, parse_batch_item_errors
 from garbagetruck.client.errors import FieldViolation, GarbageTruckError, InvalidArgument, invalid
@@ -32,7 +33,7 @@ from garbagetruck.client.records.overview import (
     Limits,
     Namespace,
 )
-from garbagetruck.client.records.places import PlaceApproval, PlacePreview
+from garbagetruck.client.records.places import PlaceApproval
 from garbagetruck.client.records.story import Story
 from garbagetruck.client.records.translate import (
     cleanup_outcome_to_proto,

@@ -15,10 +15,10 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import DeadlineExceeded, OutcomeUnknown, Unavailable, invalid
-from garbagetruck.client.records.places import PlacePreview
 from garbagetruck.client.world import World, default_holder_name
 from garbagetruck.v1 import access_pb2, header_pb2
 
@@ -118,7 +118,7 @@ class Page[ItemT]:
     record_since_wall_ms: int = 0
     """`record_since_ms` in milliseconds since 1970, or 0 if unknown."""
     places: tuple[PlacePreview, ...] = ()
-    """The files that deleted rows will hand over, by place. Only set on the first page of a preview."""
+    """The files without rows that will be due, by place. Only set on the first page of a preview."""
 
 
 class Listing[ItemT](ShortTracebacks):

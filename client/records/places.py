@@ -116,18 +116,3 @@ class PlaceApproval:
     """The number of values that name no file, if it has risen so much that nothing goes. Otherwise 0."""
     missing_before: int
     """With `missing`: that number at the last approval, or else at the first survey."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PlacePreview:
-    """What `Cleanups.preview` says of one place. Its files have no resource until their undo window is over."""
-
-    place: str
-    description: str
-    """The other fields as a clause for people."""
-    problem: str
-    """Why no survey is complete, or "". If it is set, the numbers say nothing."""
-    files: int
-    awaiting_approval: int
-    examples: tuple[str, ...]
-    """The paths or URLs of a few of the `files`."""

@@ -152,6 +152,21 @@ class Holding:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PlacePreview:
+    """What `Cleanups.preview` says of one place. Its files have no resource until their undo window is over."""
+
+    place: str
+    description: str
+    """The other fields as a clause for people."""
+    problem: str
+    """Why no survey is complete, or "". If it is set, the numbers say nothing."""
+    files: int
+    awaiting_approval: int
+    examples: tuple[str, ...]
+    """The paths or URLs of a few of the `files`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PlaceFacts:
     """One declaration of a place as one node sees it: in its configuration, recorded by the cluster, or both."""
 

@@ -42,10 +42,17 @@ KINDS = [
 ]
 
 
+def is_map_of_messages(field: FieldDescriptor) -> bool:
+    entry = field.message_type
+    return bool(entry and entry.GetOptions().map_entry and entry.fields_by_name["value"].message_type)
+
+
 def fill(message: Message, numbers: Any) -> None:
     """Give every field a value of its own."""
     for field in message.DESCRIPTOR.fields:
-        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+        if is_map_of_messages(field):
+            fill(getattr(message, field.name)[f"key {next(numbers)}"], numbers)
+        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
             getattr(message, field.name)[f"key {next(numbers)}"] = f"text {next(numbers)}"
         elif field.message_type is not None and is_repeated(field):
             fill(getattr(message, field.name).add(), numbers)
@@ -85,7 +92,9 @@ def wire_leaves(message: Message) -> set[str]:
         is_for_the_client = field.name in {"header", "grace_warning"}
         if is_for_the_client or field.cpp_type in (FieldDescriptor.CPPTYPE_ENUM, FieldDescriptor.CPPTYPE_BOOL):
             continue
-        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+        if is_map_of_messages(field):
+            found = found.union(value, *map(wire_leaves, value.values()))
+        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
             found |= leaves(dict(value))
         elif field.message_type is not None:
             for item in value if is_repeated(field) else [value]:
