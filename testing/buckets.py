@@ -15,6 +15,7 @@ from garbagetruck.cluster.cleanup.references.plans import Plan
 from garbagetruck.survey.places.interface import Copy
 from garbagetruck.survey.rules.columns import SEPARATOR
 from garbagetruck.survey.rules.files import File
+from garbagetruck.survey.surveying import find_columns, shorten_labels
 from garbagetruck.testing.stores import EmptyStore
 
 
@@ -82,7 +83,8 @@ def _read_paths(plan: Plan) -> Iterator[str]:
     """Yield the path for each value of a declared column that is a key in the place, or an object's URL."""
     for declaration, opener in zip(plan.declarations, plan.describe().databases, strict=True):
         with closing(opener()) as database:
-            texts = list(database.read([each for each in database.list_columns() if each.label in declaration.columns]))
+            columns = find_columns(database, shorten_labels(declaration, database).columns)
+            texts = list(database.read(columns))
         for text in texts:
             for value in text.values.split(SEPARATOR):
                 key = value.decode(errors="replace").removeprefix(f"{plan.site.root.location}/")

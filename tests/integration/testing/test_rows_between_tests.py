@@ -45,6 +45,7 @@ def test_place_of_a_real_cluster_is_never_taken_over(cluster, truck, tmp_path, m
         site.declare(cluster)
     else:
         cluster.handle("app", **site.handlers()["app"])
+    truck.cleanups.accept_stores("app")  # a call that records the stores takes nothing over
     site.drop(photo)
     mark = site.media / marked / MARK
     mark.write_text(REAL_MARK)
