@@ -56,6 +56,6 @@ def test_place_of_a_real_cluster_is_never_taken_over(cluster, truck, tmp_path, m
         truck.cleanups.accept_stores("app", take_over={place.target: place.rival})
         assert [each.rival for each in truck.status().places] == [""]
     with pytest.raises(garbagetruck.GarbageTruckError, match="has marked the place"):
-        truck.erase(photo)
+        truck.erase(photo, reason="a request")
     assert photo.exists()
     assert mark.read_text() == REAL_MARK
