@@ -40,7 +40,7 @@ from garbagetruck.cluster.machine.records.operations import (
     WithdrawOrphan,
 )
 from garbagetruck.cluster.machine.records.outcomes import Refused
-from garbagetruck.survey.rounds.orders import Order, Policy, Report
+from garbagetruck.survey.rounds.orders import Order, Report
 from garbagetruck.survey.rounds.ownership import RivalError
 
 KEY_BYTES = 32
@@ -61,7 +61,6 @@ class Context:
     """Returns a number that changes whenever the whole cluster is paused or resumed."""
     counts: Counter[tuple[str, str]]
     """How many files were held, handed over and brought back, by the place's target and that word."""
-    adjust_policy: Callable[[Policy], Policy] = lambda policy: policy
 
 
 @dataclass(slots=True, kw_only=True)
@@ -232,7 +231,7 @@ class Surveyor:
         return Order(
             target=self.plan.target,
             declarations=self.plan.declarations,
-            policy=self._context.adjust_policy(self.plan.policy),
+            policy=self.plan.policy,
             owner=build_owner(self._machine, self.plan.target),
             began_ms=began_ms,
             serial=known.serial,
