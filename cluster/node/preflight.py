@@ -118,7 +118,7 @@ def find_startup_problems(path: Path, environ: Mapping[str, str]) -> list[str]:
         open_storage(settings.storage, settings.cluster.id, Executor(), who="check")
     except (SettingsError, StorageNotInstalled) as error:
         return str(error).splitlines()
-    return [*map(str, (*_check_files(settings), *check_handlers(settings.handlers)))]
+    return [*map(str, (*_check_files(settings), *check_handlers(settings.handlers, look=False)))]
 
 
 def _check_files(settings: NodeSettings) -> Iterator[Problem]:
