@@ -159,6 +159,7 @@ class SimulatedNode(RaftNode):
             memory=HostMemory(host),
             on_fatal=self.on_fatal,
             has_lasting_roots=False,
+            run_job=run_directly,
         )
 
     def _wall_ns(self) -> int:

@@ -5,6 +5,7 @@ import resource
 
 from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.cleanup.adapters import build_node_registry
+from garbagetruck.cluster.cleanup.references.child import run_in_child
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import OnFatal
 from garbagetruck.cluster.machine.machine import Machine
@@ -44,4 +45,5 @@ def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threa
         memory=ProcessMemory(settings.memory.limit),
         on_fatal=on_fatal,
         has_lasting_roots=True,
+        run_job=run_in_child,
     )

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from garbagetruck.base.platforms import CLOCK_BOOTTIME, resource
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.cleanup.references.child import RunJob, run_in_child
+from garbagetruck.cluster.cleanup.references.child import RunJob
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
@@ -127,7 +127,7 @@ class World:
     The leader then records its position in the log in a file in each of these folders. If that file is ever ahead of
     the cluster's state, the cluster has lost writes (`cleanup/root_watch.py`).
     """
-    run_job: RunJob = run_in_child
+    run_job: RunJob
     """Runs the jobs of surveys. `garbagetruck.testing` runs them in a thread."""
 
 

@@ -115,7 +115,7 @@ def test_erasure_runs_despite_the_triggers_and_the_old_grants(database, garbaget
     file.parent.mkdir(parents=True)
     file.touch()
     database.references = {"photos": PHOTOS | {"place": str(file.parent)}}
-    store = f'[handlers.file]\nroots = ["{tmp_path}/root"]\ntrash = "7d"\n'
+    store = f'[handlers.file]\nroots = ["{tmp_path}/files"]\ntrash = "7d"\n'
     (tmp_path / "handlers.toml").write_text(store + database.handler_toml(tmp_path))
     garbagetruck_cluster.load_handlers(tmp_path / "handlers.toml")
     with garbagetruck.connect_sync() as truck:

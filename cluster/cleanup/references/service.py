@@ -16,7 +16,7 @@ import structlog
 from garbagetruck.base.references import Holding, PlaceFacts, Summary, read_summary
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import naming, schedule
-from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_in_child
+from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
 from garbagetruck.cluster.cleanup.references.questions import Questions
@@ -59,7 +59,7 @@ class NodeReferences(ApplyListener):
         has_caught_up: Callable[[], bool],
         run_blocking: RunBlocking,
         boottime_ns: Callable[[], int],
-        run_job: RunJob = run_in_child,
+        run_job: RunJob,
     ) -> None:
         self.places = Places(registry, machine)
         context = Context(
