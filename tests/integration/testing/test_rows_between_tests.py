@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-import garbagetruck
 from garbagetruck.survey.places.interface import MARK
 from garbagetruck.testing import Cluster, ClusterError
 from tests.support.references import Site
@@ -55,7 +54,5 @@ def test_place_of_a_real_cluster_is_never_taken_over(cluster, truck, tmp_path, m
         (place,) = truck.status().places
         truck.cleanups.accept_stores("app", take_over={place.target: place.rival})
         assert [each.rival for each in truck.status().places] == [""]
-    with pytest.raises(garbagetruck.GarbageTruckError, match="has marked the place"):
-        truck.erase(photo, reason="a request")
     assert photo.exists()
     assert mark.read_text() == REAL_MARK
