@@ -4,9 +4,21 @@
 """
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Protocol
 
-from garbagetruck.base.references import Holding, PlaceFacts
+import msgspec
+
+from garbagetruck.base.references import Holding, PlaceFacts, Summary
+
+SUMMARIES_CACHED_MAX = 1_000
+"""As many as a cluster can have places."""
+
+
+@lru_cache(maxsize=SUMMARIES_CACHED_MAX)
+def read_summary(stored: str) -> Summary | None:
+    """Decode the summary that the replicated state has of a place's last survey, if there was one."""
+    return msgspec.json.decode(stored, type=Summary) if stored else None
 
 
 class RowsUnavailable(Exception):

@@ -108,6 +108,7 @@ def _describe_waiting(place: PlaceApproval) -> Iterator[str]:
         yield f"  Rows name {counted(place.returning, 'deleted file')} again. For example:"
         yield from (f"    {each}" for each in place.returning_examples)
         yield "  A new row may have such a name by chance, and would then get somebody else's file."
+        yield "  To keep such a file away, first delete its copy: with `trash purge`, or in the bucket."
     if place.missing:
         yield f"  The values that name no file have risen from {place.missing_before:,} to {place.missing:,}."
         yield "  If the rows have begun to spell names in a new way, their files look unused, although they are not."

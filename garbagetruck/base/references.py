@@ -5,18 +5,13 @@ database name the files of one place. A *survey* lists the place and reads its d
 *standing*.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
-from functools import lru_cache
 from typing import NamedTuple
-
-import msgspec
 
 from garbagetruck.base.units import DAY_MS
 
 UNDO_WINDOW_MS = 7 * DAY_MS
-SUMMARIES_CACHED_MAX = 1_000
-"""As many as a cluster can have places."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +86,8 @@ class Amount(NamedTuple):
     size_bytes: int = 0
 
 
-class Summary(msgspec.Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Summary:
     """What a complete survey has found. Times are cluster times.
 
     FORMAT: the cluster stores it as JSON, so fields may only be added, with defaults.
@@ -101,10 +97,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     ended_ms: int
     searched_ms: int | None = None
     """When the latest search for mentions began."""
-    amounts: dict[Standing, Amount] = {}
-    examples: dict[Standing, list[str]] = {}
+    amounts: dict[Standing, Amount] = field(default_factory=dict)
+    examples: dict[Standing, list[str]] = field(default_factory=dict)
     """Some paths of the files that are `WAITING`, `EXCESS`, `DUE` or `WANTED_BACK`."""
-    going: list[tuple[int, int]] = []
+    going: list[tuple[int, int]] = field(default_factory=list)
     """Pairs of a time and the number of waiting or due files that are expected to go then, with the earliest first."""
     excess_from_ms: int = 0
     excess_until_ms: int = 0
@@ -117,7 +113,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """True if that number has risen so much that nothing goes until an approval."""
     skipped: int = 0
     """The number of folders that could not be read."""
-    mentioning: list[str] = []
+    mentioning: list[str] = field(default_factory=list)
     """The columns that mention most files."""
     obstacle: str = ""
     """Why nothing is deleted although the survey is complete, with the remedy."""
@@ -133,11 +129,6 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def awaits_approval(self) -> bool:
         return self.has_more_missing or self.add_up(Standing.EXCESS, Standing.WANTED_BACK).files > 0
-
-
-@lru_cache(maxsize=SUMMARIES_CACHED_MAX)
-def read_summary(stored: str) -> Summary | None:
-    return msgspec.json.decode(stored, type=Summary) if stored else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,13 +15,14 @@ from dataclasses import dataclass
 from garbagetruck.base.commands import PROGRAM, argument_words, decode_words, encode_words, format_inline
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reasons import WarningDetail, WarningReason
-from garbagetruck.base.references import GROUPS, PlaceFacts, Standing, read_summary
+from garbagetruck.base.references import GROUPS, PlaceFacts, Standing
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api.references.surveys import build_survey_message
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
+from garbagetruck.cluster.references import read_summary
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2
 

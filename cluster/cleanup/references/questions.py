@@ -6,12 +6,13 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
-from garbagetruck.base.references import Holding, Summary, read_summary
+from garbagetruck.base.references import Holding, Summary
 from garbagetruck.cluster.cleanup.references import jobs
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_here
 from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner, describe_rival
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.references import read_summary
 from garbagetruck.survey.rounds.ownership import RivalError
 lazy from garbagetruck.survey.rounds.asking import Recollection
 lazy from garbagetruck.survey.rounds.record import Hashes

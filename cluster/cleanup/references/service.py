@@ -13,7 +13,7 @@ from typing import override
 
 import structlog
 
-from garbagetruck.base.references import Holding, PlaceFacts, Summary, read_summary
+from garbagetruck.base.references import Holding, PlaceFacts, Summary
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
@@ -29,7 +29,7 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records.operations import RecordPlace
 from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
 from garbagetruck.cluster.machine.references.place_relations import is_within
-from garbagetruck.cluster.references import RowsUnavailable
+from garbagetruck.cluster.references import RowsUnavailable, read_summary
 from garbagetruck.cluster.replication.applier import ApplyListener
 
 LOOK_EVERY_S = 0.25

@@ -19,7 +19,7 @@ from itertools import batched
 import msgspec
 import structlog
 
-from garbagetruck.base.references import Standing, read_summary
+from garbagetruck.base.references import Standing
 from garbagetruck.base.units import DAY_MS, NS_PER_MS
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
 from garbagetruck.cluster.cleanup.references import jobs, naming, rulings, schedule
@@ -40,6 +40,7 @@ from garbagetruck.cluster.machine.records.operations import (
     WithdrawOrphan,
 )
 from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.references import read_summary
 from garbagetruck.survey.rounds.orders import Order, Report
 from garbagetruck.survey.rounds.ownership import RivalError
 

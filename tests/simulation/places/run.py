@@ -4,11 +4,11 @@ import math
 from types import SimpleNamespace
 from unittest import mock
 
-from garbagetruck.base.references import read_summary
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.references import jobs, surveyor
 from garbagetruck.cluster.machine.records.operations import ApproveSurvey
+from garbagetruck.cluster.references import read_summary
 from tests.simulation.places import faults, races
 from tests.simulation.places.cluster import Cluster
 from tests.simulation.places.oracle import Oracle

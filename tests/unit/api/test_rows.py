@@ -170,7 +170,10 @@ async def test_place_without_a_survey_is_not_said_to_have_no_rows(site):
 
 @pytest.mark.parametrize(
     ("change", "words"),
-    [({"problem": "no right"}, "no right"), ({"summary": replace(PLACE.summary, has_more_missing=True)}, "many more")],
+    [
+        ({"problem": "no right"}, "no right"),
+        ({"summary": dataclasses.replace(PLACE.summary, has_more_missing=True)}, "many more"),
+    ],
 )
 async def test_file_in_a_blocked_place_is_not_just_said_to_go(site, change, words):
     site.place.facts = dataclasses.replace(PLACE, **change)
@@ -290,7 +293,7 @@ async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
 async def test_the_preview_counts_the_files_that_go_in_time(site):
     await add_namespace(site, "media")
     now_ms = site.machine.clock_ms
-    summary = replace(
+    summary = dataclasses.replace(
         PLACE.summary,
         amounts={Standing.WAITING: Amount(2, 0), Standing.EXCESS: Amount(5, 0)},
         examples={Standing.WAITING: ["undo", "later"]},

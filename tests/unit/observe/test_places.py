@@ -62,7 +62,7 @@ def test_place_is_blocked_unless_its_surveys_work(place, blocked):
 
 
 def test_every_surprise_counts_until_it_is_approved():
-    risen = replace(PHOTOS, summary=structs.replace(FOUND, amounts={}, has_more_missing=True))
+    risen = replace(PHOTOS, summary=replace(FOUND, amounts={}, has_more_missing=True))
     places = SURVEYED, risen, replace(SURVEYED, is_approved=True)
     assert [reading(each)("values_awaiting_approval") for each in places] == [2, 30, 0]
 
