@@ -14,9 +14,8 @@ from garbagetruck.survey.rules.absent import AbsentNames
 from garbagetruck.survey.rules.choosing import choose_columns
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.files import Files
-from garbagetruck.survey.rules.naming import Names, collect_names, find_highest_claims
+from garbagetruck.survey.rules.naming import Names, collect_names, find_highest_claims, list_folders_of
 from garbagetruck.survey.rules.needles import Needles, is_owners_id
-from garbagetruck.survey.rules.paths import fold_path, list_folders
 from garbagetruck.survey.rules.search import find_mentions
 from garbagetruck.survey.rules.tables import is_log
 
@@ -86,7 +85,5 @@ def _list_held_files(files: Files, names: Names, highest: bytes) -> Iterable[int
             yield from crowd.files
     if names.folders:
         for file, claim in enumerate(highest):
-            if not claims.is_naming(claim) and not names.folders.isdisjoint(
-                list_folders(fold_path(files.get_raw_path(file)))
-            ):
+            if not claims.is_naming(claim) and not names.folders.isdisjoint(list_folders_of(files, file)):
                 yield file

@@ -5,12 +5,13 @@ test or a real cluster, and every mark that it finds is that of a real cluster.
 """
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
 from typing import override
 
+from garbagetruck.base.files import path_is_file, path_is_link
 from garbagetruck.cluster.handlers.interface import NOT_OBSERVED
 from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.survey.places.folder import describe_file
@@ -44,7 +45,8 @@ class EmptyStore:
     def list_copies(self) -> Iterator[Copy]:
         return iter(())
 
-    def read_marks(self) -> dict[str, bytes]:
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
+        del below
         return {}
 
     def write_mark(self, mark: bytes) -> None:
@@ -91,8 +93,8 @@ class UnmarkedStore(EmptyStore):
         return self._store.list_copies()
 
     @override
-    def read_marks(self) -> dict[str, bytes]:
-        return self._store.read_marks()
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
+        return self._store.read_marks(below)
 
     @override
     def read_record(self) -> bytes | None:
@@ -130,7 +132,7 @@ class PlainFolder(EmptyStore):
 
     @override
     def list_linked(self) -> set[str]:
-        ends = (Path(os.path.realpath(each)) for each in self._path.rglob("*") if each.is_symlink())
+        ends = (Path(os.path.realpath(each)) for each in self._path.rglob("*") if path_is_link(each))
         return {self._name(each) for each in ends if self._path in each.parents}
 
     @override
@@ -140,9 +142,9 @@ class PlainFolder(EmptyStore):
                 yield Copy(describe_file(self._name(path), copy.stat()), str(path))
 
     @override
-    def read_marks(self) -> dict[str, bytes]:
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
         marks = (*self._path.rglob(MARK), *(each / MARK for each in self._path.parents))
-        return {str(each.parent): each.read_bytes() for each in marks if each.is_file()}
+        return {str(each.parent): each.read_bytes() for each in marks if path_is_file(each)}
 
     def _name(self, path: Path) -> str:
         return path.relative_to(self._path).as_posix()

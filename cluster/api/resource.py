@@ -195,8 +195,9 @@ def _find_subjects_of_rows(
     else:
         return owners.find_subjects_of_rows(call, view.machine, name)
     subjects = rows.find_subjects(call.node.references, view.machine, targets)
-    was_cleaned = isinstance(record or (meant and meant.owner), Tombstone)
-    return [dataclasses.replace(each, was_cleaned=was_cleaned) for each in subjects]
+    if isinstance(known := record or (meant and meant.owner), Tombstone):
+        return [dataclasses.replace(each, was_cleaned=True, was_erased=known.erasure_id > 0) for each in subjects]
+    return subjects
 
 
 def _describe_unseen_tracking(subject: rows.Subject) -> str:

@@ -97,14 +97,18 @@ def cluster_status(
     warnings.extend(report.duplicate_handler_warnings())
     warnings.extend(removed_authority_warnings(statuses.values()))
     warnings.extend(keeps)
-    warnings.extend(notices.store_space_warnings(statuses.values()))
-    warnings.extend(notices.unshared_root_warnings(statuses.values()))
-    warnings.extend(notices.slow_cluster_time_warnings(statuses.values()))
-    warnings.extend(f"{each.node_id}: {text}" for each in statuses.values() for text in each.history_warnings)
+    warnings.extend(_list_minor_warnings(statuses.values()))
     _add_warnings(status, warnings)
     if not call.rights.may_see(""):
         _hide_other_tenants(status, call.rights.effective_grant)
     return status
+
+
+def _list_minor_warnings(statuses: Collection[NodeStatus]) -> Iterator[AnyWarning]:
+    yield from notices.store_space_warnings(statuses)
+    yield from notices.unshared_root_warnings(statuses)
+    yield from notices.slow_cluster_time_warnings(statuses)
+    yield from (f"{each.node_id}: {text}" for each in statuses for text in each.history_warnings)
 
 
 def _build_node_messages(

@@ -6,7 +6,7 @@ Invariants:
 - Nothing is written or deleted but GarbageTruck's own objects.
 """
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Protocol
@@ -87,9 +87,9 @@ class BucketStore(BucketPlace):
             while (page := self._blocking.wait(anext, pages, None)) is not None:
                 yield from (Copy(self.describe_file(each), handle) for each, handle in page if is_file(each))
 
-    def read_marks(self) -> dict[str, bytes]:
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
         found = {"": self._read(self.prefix + MARK)}
-        for folder in self.marked:
+        for folder in (*self.marked, *(self.prefix + each for each in below)):
             found[self._root + folder] = self._read(folder + MARK)
         for folder in _list_folders_above(self.prefix):
             found[self._root + folder] = self._read_if_permitted(folder + MARK)

@@ -1,6 +1,6 @@
 """What a survey needs of a place."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from garbagetruck.survey.rules.files import File
@@ -58,10 +58,11 @@ class PlaceStore(Place, Protocol):
     def list_copies(self) -> Iterator[Copy]:
         """Yield the copies in the trash, behind delete markers or in soft delete. Of one path, the newest is first."""
 
-    def read_marks(self) -> dict[str, bytes]:
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
         """Return the content of each `MARK`, by its folder, which is "" for the place itself.
 
-        Those are the place's own, those above it that may be read, and those that the latest listing has passed.
+        Those are the place's own, those above it that may be read, those that the latest listing has passed, and those
+        in the folders `below`, which are relative to the place and end with a slash.
         """
 
     def write_mark(self, mark: bytes) -> None: ...

@@ -8,7 +8,7 @@ from garbagetruck.survey.places.interface import PlaceStore
 from garbagetruck.survey.rounds.orders import Policy
 from garbagetruck.survey.rounds.record import Hashes, Record
 from garbagetruck.survey.rounds.reporting import build_verdict
-from garbagetruck.survey.rounds.sources import QUERY, Sources, to_declared
+from garbagetruck.survey.rounds.sources import QUERY, Sources
 from garbagetruck.survey.rounds.windows import Windows
 from garbagetruck.survey.rules.evidence import Sighting
 from garbagetruck.survey.rules.files import File, Files
@@ -50,7 +50,7 @@ def find_naming_columns(
         files.extend(others)
         found: dict[str, tuple[str, bool]] = {}
         for database, declaration in zip(databases, declarations, strict=True):
-            sighting = take_survey(files, database, to_declared(shorten_labels(declaration, database)))
+            sighting = take_survey(files, database, shorten_labels(declaration, database))
             found |= {each.path: naming for file, each in enumerate(asked) if (naming := _find_naming(sighting, file))}
         return found
 

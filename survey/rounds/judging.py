@@ -158,9 +158,7 @@ class Judging:
 
     def _judge_listed(self, number: int, file: File) -> Entry:
         earlier = self._earlier.find(self._seen.keys[number])
-        entry = self._carry_over(number, file, earlier)
-        if self._is_record_in_doubt and self._has_cleanup(file.path):
-            entry = entry._replace(due=entry.due or MAY_HAVE_BEEN_DUE)  # the last survey's deletions still run
+        entry = self._review_due(self._carry_over(number, file, earlier), file.path)
         if naming := self.find_naming(number):
             source, evidence = naming
             self._named += 1
@@ -179,6 +177,14 @@ class Judging:
             entry = entry._replace(missed_ms=self._seen.at_ms, searches=0)
         return entry._replace(standing=Standing.WAITING, is_handed_over=False)
 
+    def _review_due(self, entry: Entry, path: str) -> Entry:
+        """Note in how far a deletion of this file, from now on, would be the cluster's own."""
+        if self._is_record_in_doubt and not entry.due and self._has_cleanup(path):
+            return entry._replace(due=MAY_HAVE_BEEN_DUE)
+        if entry.due == WAS_DUE and not (Standing(entry.standing).is_going or self._has_cleanup(path)):
+            return entry._replace(due=MAY_HAVE_BEEN_DUE)
+        return entry
+
     def _has_cleanup(self, path: str) -> bool:
         return path in self._order.orphans or path in self._order.ended
 
@@ -188,7 +194,9 @@ class Judging:
         if earlier is None or earlier.version != version:
             self.has_new_files = True
             order = self._earlier.header.number or _FIRST_ORDER + int(_clamp_time_ms(file.modified_s * MS_PER_S))
-            return Entry(self._seen.keys[number], version, earlier.path_order if earlier else order, order)
+            if earlier is None:
+                return Entry(self._seen.keys[number], version, order, order)
+            return Entry(earlier.key, version, earlier.path_order, order, due=earlier.due and MAY_HAVE_BEEN_DUE)
         if earlier.source not in self._lasting and earlier.source != NO_SOURCE:
             return _end_window(earlier, Standing.NEVER_NAMED)._replace(source=NO_SOURCE, claim=0)
         if earlier.standing in (Standing.GONE, Standing.WANTED_BACK):
@@ -227,7 +235,7 @@ class Judging:
     def _recall_evidence(self, entry: Entry) -> Evidence | None:
         if entry.source in (NO_SOURCE, LEASE):
             return None
-        return Evidence(0, 0, self._seen.columns.get(entry.source), entry.claim)
+        return Evidence(self._seen.columns.get(entry.source), entry.claim)
 
     def _is_confirmed(self, entry: Entry) -> bool:
         """Return False while the application may have moved to another database, which has the file's row."""

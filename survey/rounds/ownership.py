@@ -6,6 +6,7 @@ FORMAT: the mark is stored as JSON, so fields may only be added, with defaults.
 """
 
 import hmac
+from collections.abc import Iterable
 
 import msgspec
 
@@ -26,9 +27,13 @@ class _Mark(msgspec.Struct, frozen=True):
     incarnation: int
 
 
-def require_no_rival(store: PlaceStore, owner: Owner) -> None:
-    """Raise `RivalError` if a mark is another cluster's, and no operator has overruled that."""
-    for mark in store.read_marks().values():
+def require_no_rival(store: PlaceStore, owner: Owner, paths: Iterable[str] = ()) -> None:
+    """Raise `RivalError` if a mark is another cluster's, and no operator has overruled that.
+
+    Without a listing, only those marks within the place are seen that lie above `paths`.
+    """
+    below = {path[: at + 1] for path in paths for at, each in enumerate(path) if each == "/"}
+    for mark in store.read_marks(below).values():
         if (rival := _describe_rival(mark, owner)) and rival != owner.overruled:
             raise RivalError(rival)
 

@@ -20,7 +20,7 @@ LEASE = 1
 """The source of the evidence that a lease on the file has ended."""
 
 NEVER_DUE, WAS_DUE, MAY_HAVE_BEEN_DUE = range(3)
-"""Whether a survey has let this file go. Only a lost record leaves that in doubt."""
+"""Whether a survey has let this file go. That is in doubt after a lost record, and once it was spared or replaced."""
 
 _ROW = struct.Struct("<QQqqqIIIBBB?")
 _KEY = struct.Struct("<Q")

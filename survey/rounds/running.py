@@ -24,7 +24,7 @@ from garbagetruck.survey.rounds.judging import Judging, Seen
 from garbagetruck.survey.rounds.orders import Order, Report, Return
 from garbagetruck.survey.rounds.record import Hashes, Header, Record, hash_version
 from garbagetruck.survey.rounds.reporting import Findings
-from garbagetruck.survey.rounds.sources import Sources, to_declared
+from garbagetruck.survey.rounds.sources import Sources
 from garbagetruck.survey.rules.claims import is_naming
 from garbagetruck.survey.rules.columns import Column, Text
 from garbagetruck.survey.rules.files import File, Files
@@ -51,22 +51,22 @@ class _Round:
         self._order = order
         self._store = store
         self._databases = databases
-        self._declared = [to_declared(each) for each in order.declarations]
         self._elapsed_ms = elapsed_ms
         self._hashes = Hashes(order.owner.key, order.target)
         self._sources = Sources(order.declarations, self._hashes)
         self._earlier = Record()
+        self._may_have_other_copies = False
+        """True if surveys may have had files deleted of which the earlier record does not know."""
         self._copies: list[Copy] = []
         self._obstacle = ""
         self._labels = dict(self._sources.labels)
 
     def run(self) -> Report:
         order = self._order
-        for database, declared in zip(self._databases, self._declared, strict=True):
-            check_rights(database, declared.ignore)
+        for database, declaration in zip(self._databases, self._order.declarations, strict=True):
+            check_rights(database, declaration.ignore)
         ownership.require_no_rival(self._store, order.owner)
-        if order.serial:  # otherwise a record is that of a declaration which has ended, and its evidence with it
-            self._earlier = Record.decode(self._store.read_record(), self._hashes)
+        self._read_record()
         situation = self._identify_situation()
         seen = self._look()
         header = self._earlier.header
@@ -83,6 +83,15 @@ class _Round:
         serial = self._write_record(judging, situation)
         return self._report(serial, seen, judging, missing, has_more_missing=has_more_missing)
 
+    def _read_record(self) -> None:
+        """A record before the first survey is that of another cluster or of an ended declaration: no evidence."""
+        order = self._order
+        stored = self._store.read_record()
+        if order.serial:
+            self._earlier = Record.decode(stored, self._hashes)
+        has_had_others = bool(order.owner.overruled or (stored and not order.serial))
+        self._may_have_other_copies = has_had_others or self._earlier.header.serial != order.serial
+
     def _now_ms(self) -> int:
         """Return a time after the last survey, so that an approval of that one covers nothing of this one."""
         previous = self._order.previous
@@ -97,20 +106,27 @@ class _Round:
     def _look(self) -> Seen:
         order = self._order
         files = Files(self._store.list_files())
-        listed = len(files)
-        keys = array("Q", map(self._hashes.of_path, files.list_raw_paths()))
         linked = self._store.list_linked() | self._list_files_of_databases()
         ownership.require_no_rival(self._store, order.owner)  # the listing has found the marks below the place
         if not order.policy.irreversible:
             self._obstacle = self._store.find_undo_problem()
-        self._copies = self._list_copies(keys)
+        copies = self._list_copies()
+        if copies and not self._store.folder:
+            # SeaweedFS goes on listing a hidden object that is older than its bucket's versioning.
+            hidden = {(each.file.path, each.file.version) for each in copies.values()}
+            files = Files(each for each in files if (each.path, each.version) not in hidden)
+        listed = len(files)
+        keys = array("Q", map(self._hashes.of_path, files.list_raw_paths()))
+        for key in keys if copies else ():
+            copies.pop(key, None)
+        self._copies = list(copies.values())
         self._add(files, keys, (each.file for each in self._copies))
         absent = {self._hash(path): path for path in (*order.ended, *order.orphans)}
         for key in keys if absent else ():
             absent.pop(key, None)
         self._add(files, keys, (File(path, 0, 0, 0, 0) for path in absent.values()))
-        pairs = zip(self._databases, self._declared, strict=True)
-        sightings = [take_survey(files, database, declared) for database, declared in pairs]
+        pairs = zip(self._databases, self._order.declarations, strict=True)
+        sightings = [take_survey(files, database, declaration) for database, declaration in pairs]
         return Seen(
             files=files,
             keys=keys,
@@ -136,23 +152,20 @@ class _Round:
         own = list_own_files(self._databases) if start else ()
         return {each.removeprefix(start) for each in own if each.startswith(start)}
 
-    def _list_copies(self, listed: Sequence[int]) -> list[Copy]:
-        """Return the copies of the files that surveys have had deleted. After a lost record, that may be any copy."""
+    def _list_copies(self) -> dict[int, Copy]:
+        """Return, by key, a copy of each file that surveys have had deleted, or may have."""
         earlier = self._earlier
-        is_in_doubt = earlier.header.serial != self._order.serial
-        if not (is_in_doubt or any(each.due for each in earlier.entries)):
-            return []
+        if not (self._may_have_other_copies or any(each.due for each in earlier.entries)):
+            return {}
         copies: dict[int, Copy] = {}
         for copy in self._store.list_copies():
             key = self._hash(copy.file.path)
             entry = earlier.find(key)
             if entry and entry.due and entry.version == hash_version(copy.file.size, copy.file.version):
                 copies[key] = copy
-            elif is_in_doubt:
+            elif self._may_have_other_copies or (entry and entry.due):
                 copies.setdefault(key, copy)
-        for key in listed if copies else ():
-            copies.pop(key, None)
-        return list(copies.values())
+        return copies
 
     def _list_columns(self) -> Iterator[tuple[int, Column]]:
         """Yield the declared columns with their sources, and learn the labels of all that may mention a file."""
@@ -185,8 +198,8 @@ class _Round:
     def _search(self, files: Files, judging: Judging) -> dict[int, int]:
         suspects = judging.list_suspects()
         mentions: dict[int, int] = {}
-        for database, declared in zip(self._databases, self._declared, strict=True):
-            for file, column in search_database(files, suspects, database, declared).items():
+        for database, declaration in zip(self._databases, self._order.declarations, strict=True):
+            for file, column in search_database(files, suspects, database, declaration).items():
                 mentions[file] = self._hashes.of_words(column.label)
                 self._labels[mentions[file]] = column.label
         return mentions

@@ -4,19 +4,9 @@ from collections.abc import Iterable, Sequence
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.survey.rounds.record import LEASE, Hashes, Header
-from garbagetruck.survey.surveying import Declared
 
 QUERY = "query"
 """What stands for a query where a column's label is expected. A label has a dot."""
-
-
-def to_declared(declaration: Declaration) -> Declared:
-    return Declared(
-        columns=declaration.columns,
-        query=declaration.query,
-        ignore=declaration.ignore,
-        elsewhere=declaration.exceptions,
-    )
 
 
 class Sources:

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.columns import Column
-from garbagetruck.survey.rules.files import File, Files
-from garbagetruck.survey.rules.naming import Names, find_highest_claims
+from garbagetruck.survey.rules.files import Files
+from garbagetruck.survey.rules.naming import Names, find_highest_claims, list_folders_of
 
 WHOLE_PLACE = "*"
 """The entry of `unnamed` that covers every folder."""
@@ -21,17 +21,12 @@ _SERVER_FILE = re.compile(r"/(?:\.|(?:index\.(?:php|html?)|web\.config|robots\.t
 
 
 class Evidence(NamedTuple):
-    """That a survey has seen a file named. It belongs to one version of the file."""
+    """How a survey has seen a file named."""
 
-    size: int
-    version: int
     column: Column | None
     """None if the query named the file."""
     claim: int
     """The claim of the column's value, or the number of the path's bytes that the query named."""
-
-    def is_of(self, file: File) -> bool:
-        return (self.size, self.version) == (file.size, file.version)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +43,7 @@ class Sighting:
         column, claim = max(self._list_claims(file), key=lambda each: each[1], default=(None, claims.NONE))
         if not claims.is_naming(claim):
             column, claim = None, self.by_query[file] if self.by_query else 0
-        found = self.files[file]
-        return Evidence(found.size, found.version, column, claim) if claim > 0 else None
+        return Evidence(column, claim) if claim > 0 else None
 
     def list_files_without_name(self) -> Iterator[int]:
         """Yield the files that no column names. Some of them may be held, or named by the query."""
@@ -63,6 +57,8 @@ class Sighting:
         for column, names in self.names.items():
             claim = names.claims[file] if names.claims else claims.NONE
             if claim and not (claim == claims.SHARED_NAME and _is_uploaded_name(column, earlier)):
+                return True
+            if names.folders and not names.folders.isdisjoint(list_folders_of(self.files, file)):
                 return True
         return False
 

@@ -183,6 +183,10 @@ class Matcher:
     # -- by a folder -------------------------------------------------------------------------------------------------
 
     @cached_property
+    def has_folders_of_rows(self) -> bool:
+        return next(self._list_folders(), None) is not None
+
+    @cached_property
     def _folders(self) -> Index:
         return Index.of_pairs(self._list_folders())
 

@@ -3,18 +3,18 @@
 import mimetypes
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, filterfalse, islice
 
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.rules import claims
 from garbagetruck.survey.rules.absent import Stems
-from garbagetruck.survey.rules.columns import Column, Text
+from garbagetruck.survey.rules.columns import SEPARATOR, Column, Text
 from garbagetruck.survey.rules.exact import ExactPaths
 from garbagetruck.survey.rules.files import Files
 from garbagetruck.survey.rules.matching import FEW_FILES_MAX, Fit, Matcher
-from garbagetruck.survey.rules.paths import has_extension
+from garbagetruck.survey.rules.paths import fold_path, has_extension, list_folders
 
 STRING_BYTES_MAX = 8_192
 SPACES_MAX = 20
@@ -62,6 +62,17 @@ def collect_names(files: Files, texts: Iterable[Text], elsewhere: Iterable[str] 
     for column, values in texts:
         collector.read(column, values)
     return collector.finish()
+
+
+def find_folders(matcher: Matcher, values: bytes) -> set[bytes]:
+    """Return what these values would add to `Names.folders`, which takes less than collecting all their claims."""
+    _, strings = _list_strings(set(values.split(SEPARATOR)))
+    return set(filter(None, map(matcher.match_folder, matcher.select(strings))))
+
+
+def list_folders_of(files: Files, file: int) -> Iterator[bytes]:
+    """Yield the folders above a file, as `Names.folders` spells them."""
+    return list_folders(fold_path(files.get_raw_path(file)))
 
 
 def find_highest_claims(file_count: int, columns: Iterable[Names]) -> bytes:
@@ -121,10 +132,7 @@ class _Collector:
 
     def _read_other_values(self, names: Names, rows: Counter[bytes]) -> None:
         """Match the values that are not exactly a path. `rows` has the number of rows with each."""
-        strings_in = {each: _split_value(each) for each in filter(_JSON_OR_ARRAY.fullmatch, rows)}
-        # A whole value is matched even if it looks like JSON, since a file's name may have brackets, too.
-        strings = dict.fromkeys(chain(rows, *strings_in.values()))
-        short = [each for each in strings if len(each) <= STRING_BYTES_MAX and each.count(b" ") <= SPACES_MAX]
+        strings_in, short = _list_strings(rows)
         promising = self._matcher.select(short)
         fitting = {each for each in short if each in promising and self._match(names, each)}
         names.absent.add(filterfalse(fitting.__contains__, short))
@@ -160,6 +168,14 @@ class _Collector:
             names.claims[file] = max(names.claims[file], fit.claim)
         if names.example is None and claims.is_naming(fit.claim):
             names.example = (string.decode(errors="surrogateescape"), fit.files[0])
+
+
+def _list_strings(values: Collection[bytes]) -> tuple[dict[bytes, list[bytes]], list[bytes]]:
+    """Return the strings in each value that is JSON or an array, and all values and strings that are no prose."""
+    strings_in = {each: _split_value(each) for each in filter(_JSON_OR_ARRAY.fullmatch, values)}
+    # A whole value is matched even if it looks like JSON, since a file's name may have brackets, too.
+    strings = dict.fromkeys(chain(values, *strings_in.values()))
+    return strings_in, [each for each in strings if len(each) <= STRING_BYTES_MAX and each.count(b" ") <= SPACES_MAX]
 
 
 def _may_be_shown(value: str, example: tuple[str, int] | None) -> bool:

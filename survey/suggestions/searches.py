@@ -58,7 +58,7 @@ class Searches:
         usual = self._find_usual_claims(derived.shapes, set(shapes.values()))
         column = next(iter(self._look.columns), None)
         wanted = (
-            (file, self._needles.of_file(file, Evidence(0, 0, column, usual.get(shape, claims.BY_NAME))))
+            (file, self._needles.of_file(file, Evidence(column, usual.get(shape, claims.BY_NAME))))
             for file, shape in shapes.items()
         )
         return dict(find_mentions(wanted, lambda: self._read(self.others)))

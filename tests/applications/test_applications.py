@@ -12,11 +12,11 @@ from typing import NamedTuple
 import pytest
 
 from garbagetruck.survey.databases.opening import open_database
-from garbagetruck.survey.surveying import Declared
 from tests.applications.application import CHANGES, fill_application
 from tests.applications.cluster import running_cluster
 from tests.applications.databases import create_in_mariadb, create_in_postgres
 from tests.support.mysql import PASSWORD
+from tests.support.surveys import declare
 
 pytestmark = pytest.mark.long
 
@@ -65,7 +65,7 @@ class Scan(NamedTuple):
         text = self.accept_suggestions() if with_suggestions else self.declaration
         (options,) = tomllib.loads(text)["handlers"]["app"]["references"].values()
         del options["place"]
-        return Declared(**options)
+        return declare(**options)
 
 
 @pytest.fixture(scope="module", params=RUNS)
@@ -123,7 +123,7 @@ def test_the_scan_changes_nothing(scan):
 
 def test_the_declaration_has_no_password_and_only_suggests(scan):
     declared = scan.declare(with_suggestions=False)
-    assert declared == Declared(columns=declared.columns)
+    assert declared == declare(columns=declared.columns)
     assert PASSWORD not in scan.declaration
 
 

@@ -9,22 +9,23 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+from garbagetruck.base.references import Declaration
 from garbagetruck.survey.databases.interface import Database
 from garbagetruck.survey.databases.opening import open_database
 from garbagetruck.survey.places.folder import FolderPlace
 from garbagetruck.survey.rules.claims import claim_by_tail
 from garbagetruck.survey.rules.columns import Column
-from garbagetruck.survey.rules.evidence import WHOLE_PLACE, Evidence
+from garbagetruck.survey.rules.evidence import Evidence
 from garbagetruck.survey.rules.files import File, Files
-from garbagetruck.survey.surveying import Declared, Suspect, find_suspects, search_database, take_survey
+from garbagetruck.survey.surveying import Suspect, search_database, take_survey
 
-DECLARED = Declared(columns=["uploads.file"], unnamed=[WHOLE_PLACE])
+DECLARED = Declaration(handler="app", name="media", place="/", columns=("uploads.file",))
 
 
 def survey(database: Database, folder: str) -> Iterable[str]:
     files = Files(FolderPlace(folder).list_files())
-    suspects = find_suspects(take_survey(files, database, DECLARED), DECLARED, recall=lambda _: None)
-    return (files.get_path(each.file) for each in suspects)
+    sighting = take_survey(files, database, DECLARED)
+    return (files.get_path(file) for file in sighting.list_files_without_name() if not sighting.is_needed(file, None))
 
 
 def search(database: Database, listed: str) -> Iterable[str]:
@@ -32,8 +33,7 @@ def search(database: Database, listed: str) -> Iterable[str]:
     files = Files(File(path, 0, 0, 0, 0) for path in Path(listed).read_text(encoding="utf-8").splitlines())
     column = Column(database.title, "", "uploads", "file")
     suspects = [
-        Suspect(number, Evidence(file.size, file.version, column, claim_by_tail(file.path.count("/") + 1)))
-        for number, file in enumerate(files)
+        Suspect(number, Evidence(column, claim_by_tail(file.path.count("/") + 1))) for number, file in enumerate(files)
     ]
     return map(files.get_path, search_database(files, suspects, database, DECLARED))
 

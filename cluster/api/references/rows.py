@@ -72,6 +72,7 @@ class Subject:
     is_folder: bool
     was_cleaned: bool = False
     """True if the explanation already says how the file's cleanup has ended."""
+    was_erased: bool = False
 
 
 # -- Finding and asking ------------------------------------------------------------------------------------------------
@@ -188,7 +189,7 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, when: 
         return _describe_file_beyond_surveys(subject, holding)
     if presence is Presence.ABSENT and standing is Standing.DUE and subject.was_cleaned:
         standing = Standing.GONE
-    if presence is Presence.ABSENT and standing not in _DELETED:
+    if presence is Presence.ABSENT and (standing not in _DELETED or subject.was_erased):
         if subject.was_cleaned:
             return "the file does not exist any more"
         named = f"a row refers to it in {holding.column or 'a column'}, but " if standing is Standing.NAMED else ""

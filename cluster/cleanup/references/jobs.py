@@ -42,7 +42,7 @@ def ask_rows(
 ) -> dict[str, str] | RivalError:
     with _open(openers) as (store, databases):
         try:
-            require_no_rival(store, owner)
+            require_no_rival(store, owner, paths)
         except RivalError as rival:
             return rival
         return find_naming_columns(paths, store, databases, declarations)

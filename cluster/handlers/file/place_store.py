@@ -12,7 +12,7 @@ Everything here blocks. This module does not deal with the trash, which is in un
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import override
@@ -75,11 +75,11 @@ class FolderStore(FolderPlace):
         for entry, status in found:
             yield Copy(describe_file(entry.path.removeprefix(self._inner), status), entry.name)
 
-    def read_marks(self) -> dict[str, bytes]:
+    def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
         """The folders above the place have absolute paths as their keys."""
         with _voiding(f"a {MARK} in or above {self.real}"):
             found = {"": _read_mark(self._descriptor)}
-            for folder in (*self._list_folders_above(), *self.marked):
+            for folder in (*self._list_folders_above(), *self.marked, *below):
                 with suppress(PermissionError, ForbiddenError), self._open_marked(folder) as descriptor:
                     found[folder] = None if descriptor is None else _read_mark(descriptor)
         return {folder: mark for folder, mark in found.items() if mark is not None}

@@ -227,24 +227,38 @@ async def test_listings_are_complete_across_pages(request, server, monkeypatch):
         assert await place.files() == listed
 
 
+@pytest.mark.long
+async def test_seaweed_brings_back_an_object_that_is_older_than_its_versioning(s3_server):
+    async with bucket_of(s3_server, versioned=False) as bucket, bucket.handler("none") as blobs:
+        await bucket.write("up/a")
+        await bucket.keep_versions("Enabled")
+        place = Place(blobs)
+        listed = await place.files()
+        await place.delete("a")
+        (copy,) = await place.copies()
+        assert (copy.file.size, copy.file.version) == listed["a"]
+        assert await place.bring_back(copy)
+        assert ((await place.observe("a")).sighted, await place.copies()) == (listed["a"], [])
+
+
 # -- rights and failures ----------------------------------------------------------------------------------------
 
 
 def build_manuals_policy(bucket):
     shown = [each for each in blocks(ROOT / "docs/operations/deploy/clouds.md", "json") if "arn:aws:s3" in each]
-    policy, for_place = (json.loads(each.replace(":::uploads", f":::{bucket.name}")) for each in shown)
-    policy["Statement"].append(for_place)
+    (policy,), for_place = (json.loads(f"[{each}]".replace(":::uploads", f":::{bucket.name}")) for each in shown)
+    policy["Statement"] += for_place
     return policy
 
 
 async def test_policy_of_the_manual_is_enough(minio):
-    await minio.write(MARK, b"may not be read")
+    await minio.write(MARK, b"above")
     await minio.write("tmp/a")
     account = account_with(minio, build_manuals_policy(minio))
     async with minio.handler("none", credentials=account, buckets={minio.name: ["tmp/"]}) as handler:
         place = Place(handler, "tmp/")
         await place.ask(lambda store: (store.write_mark(b"own"), store.write_record(b"1"), store.write_record(b"2")))
-        assert (await place.undo_problem(), await place.marks()) == ("", {"": b"own"})
+        assert (await place.undo_problem(), await place.marks()) == ("", {"": b"own", f"s3://{minio.name}/": b"above"})
         assert (await place.delete("a")).verdict is Verdict.DONE
         assert await place.bring_back(*await place.copies())
 

@@ -7,13 +7,12 @@ import pytest
 
 from garbagetruck.survey.databases.opening import open_database
 from garbagetruck.survey.first_look import take_first_look
-from garbagetruck.survey.surveying import Declared
 from tests.integration.survey.layouts.databases import hold_in_memory, load_into_postgres
 from tests.integration.survey.layouts.hostile import HOSTILE
 from tests.integration.survey.layouts.scene import draw_scene
 from tests.integration.survey.layouts.well_known import WELL_KNOWN
 from tests.support.applications import postgres_url
-from tests.support.surveys import collect_evidence, list_going
+from tests.support.surveys import collect_evidence, declare, list_going
 from tests.unit.survey.places import list_files
 
 LAYOUTS = WELL_KNOWN | HOSTILE
@@ -35,7 +34,7 @@ def check_layout(name, seed, load):
 
     database = load(scene, scene.rows_before)
     chosen = {each.label for each in take_first_look(files, [database]).columns}
-    declared = Declared(columns=sorted(chosen), query=layout.query)
+    declared = declare(columns=sorted(chosen), query=layout.query)
     evidence = collect_evidence(files, database, declared)
     going = list_going(files, load(scene, scene.rows_after), declared, evidence)
 

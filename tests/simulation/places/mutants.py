@@ -108,7 +108,7 @@ def any_file_at_the_path_goes(patch):
 
 @mutant(8, "has not come back")
 def no_copy_is_listed(patch):
-    patch.setattr(running._Round, "_list_copies", lambda *_: [])
+    patch.setattr(running._Round, "_list_copies", lambda *_: {})
 
 
 @mutant(8, "may recur by chance")

@@ -125,7 +125,7 @@ class Store:
     def list_copies(self):
         return [Copy(each, str(each.version)) for each in reversed(self._site.copies)]
 
-    def read_marks(self):
+    def read_marks(self, below=()):
         return {"": self._site.mark} if self._site.mark else {}
 
     def write_mark(self, mark):

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
 
 from garbagetruck.base.references import Amount, Standing, Summary
 from garbagetruck.cluster.status import NodeRole

@@ -61,7 +61,7 @@ class Store:
     def list_copies(self):
         return (Copy(each, "") for each in reversed(self.trash))
 
-    def read_marks(self):
+    def read_marks(self, below=()):
         return dict(self.marks)
 
     def write_mark(self, mark):

@@ -8,7 +8,7 @@ from contextlib import closing
 from garbagetruck.survey.databases.opening import open_database
 from garbagetruck.survey.first_look import take_first_look
 from garbagetruck.survey.suggestions.suggesting import suggest
-from garbagetruck.survey.surveying import Declared, find_suspects, search_database, take_survey
+from tests.support.surveys import declare, list_going
 from tests.unit.survey.places import list_files
 
 
@@ -51,7 +51,4 @@ class Scanned:
             "ignore": self.ignore.patterns if self.ignore else [],
             "unnamed": self.folders,
         }
-        declared = Declared(**suggested | instead)
-        suspects = list(find_suspects(take_survey(self.files, self.databases[0], declared), declared, lambda _: None))
-        mentioned = search_database(self.files, suspects, self.databases[0], declared)
-        return {self.files.get_path(file) for file, _ in suspects if file not in mentioned}
+        return list_going(self.files, self.databases[0], declare(**suggested | instead))

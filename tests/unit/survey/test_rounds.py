@@ -350,6 +350,61 @@ def test_after_a_lost_record_a_file_comes_back_with_an_approval():
     assert LONG in leader.left
 
 
+def test_file_that_has_come_back_and_is_deleted_by_somebody_else_waits_for_an_approval():
+    leader = drop(LONG)
+    leader.wait("9d")
+    leader.keys.append(LONG)
+    leader.wait("12h")
+    leader.store.trash.append(leader.store.files.pop(LONG))
+    leader.wait("1d")
+    assert leader.recall(LONG).standing is Standing.WANTED_BACK
+
+
+def test_object_comes_back_although_its_bucket_still_lists_it():
+    leader = drop(LONG)
+    leader.wait("9d")
+    (leader.store.files[LONG],) = leader.store.trash
+    leader.keys.append(LONG)
+    assert [each.copy.file.path for each in leader.survey().returns] == [LONG]
+
+
+@pytest.mark.parametrize("column", ["photos.key", "pages.body"])
+@pytest.mark.parametrize("value", ["videos/17/", "https://cdn.example/videos/17", '{"folder": "videos/17", "n": 2}'])
+def test_row_that_has_only_a_folder_keeps_its_files(column, value):
+    leader = Leader(unnamed=("videos",))
+    leader.store.write("videos/17/first.ts", "videos/170/second.ts")
+    leader.databases[0][column].append(value)
+    leader.survey()
+    leader.upload(OTHER)
+    leader.wait("10d")
+    assert leader.left == {OTHER, "videos/17/first.ts"}
+
+
+@pytest.mark.parametrize("change", ["another file", "another declaration", "another cluster"])
+def test_copy_is_offered_for_approval_after(change):
+    leader = drop(LONG)
+    leader.wait("9d")
+    if change == "another file":
+        leader.store.write(LONG)
+        leader.survey()
+        del leader.store.files[LONG]
+    else:
+        leader.state = {}
+    if change == "another cluster":
+        leader.store.record = None
+        leader.owner = replace(leader.owner, key=b"new")
+        with pytest.raises(RivalError) as rival:
+            leader.survey()
+        leader.owner = replace(leader.owner, overruled=str(rival.value))
+    leader.survey()
+    leader.keys.append(LONG)
+    leader.survey()
+    assert LONG not in leader.left
+    leader.approve()
+    leader.survey()
+    assert LONG in leader.left
+
+
 def test_file_that_goes_while_a_survey_meets_a_lost_record_comes_back_with_an_approval():
     leader = drop(LONG)
     leader.store.record = None

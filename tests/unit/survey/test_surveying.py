@@ -4,21 +4,18 @@ import pytest
 
 from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rules.columns import Column
-from garbagetruck.survey.surveying import Declared, find_suspects, search_database, take_survey
+from garbagetruck.survey.surveying import take_survey
+from tests.support.surveys import collect_evidence, declare, list_going
 from tests.unit.survey.places import Rows, list_files
 
-KEYS = Declared(columns=["photos.key"])
+KEYS = declare(columns=["photos.key"])
 LONG = "3f2a9c0d5e7b41c8a6d2f0e1b3c4d5e6"
 
 
 def find_garbage(paths, before, after, declared=KEYS, version=1):
     """Survey twice, and return the files that may go. The files have this `version` the second time."""
-    first = take_survey(list_files(*paths), before, declared)
-    remembered = {path: first.find_evidence(file) for file, path in enumerate(paths)}
-    files = list_files(*paths, version=version)
-    suspects = list(find_suspects(take_survey(files, after, declared), declared, remembered.get))
-    mentioned = search_database(files, suspects, after, declared)
-    return {paths[each.file] for each in suspects if each.file not in mentioned}
+    record = collect_evidence(list_files(*paths), before, declared)
+    return list_going(list_files(*paths, version=version), after, declared, record)
 
 
 def have(*keys, **others):
@@ -36,13 +33,6 @@ def test_evidence_ends_when_the_file_is_replaced():
 
 def test_file_that_was_only_held_has_no_evidence():
     assert not find_garbage(["up/a.jpg", "old/a.jpg"], have("a.jpg"), have())
-
-
-def test_evidence_ends_when_the_declaration_loses_a_column_or_changes_its_query():
-    both = Declared(columns=["photos.key", "users.avatar"])
-    assert both.keeps_evidence_of(KEYS)
-    assert not KEYS.keeps_evidence_of(both)
-    assert not Declared(columns=KEYS.columns, query="SELECT 1").keeps_evidence_of(KEYS)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +53,7 @@ def test_search_is_for_what_the_value_matched_and_for_a_distinct_base_name(path,
 
 @pytest.mark.parametrize("pattern", ["admin_log", "*_log", "admin_log.message"])
 def test_ignored_mention_spares_nothing(pattern):
-    declared = Declared(columns=KEYS.columns, ignore=[pattern])
+    declared = declare(columns=KEYS.columns, ignore=[pattern])
     after = have(admin_log__message=["deleted up/a.jpg"], drafts__body=["see up/b.jpg"])
     assert find_garbage(["up/a.jpg", "up/b.jpg"], have("up/a.jpg", "up/b.jpg"), after, declared) == {"up/a.jpg"}
 
@@ -73,13 +63,13 @@ def test_ignored_mention_spares_nothing(pattern):
 )
 def test_unnamed_lets_go_what_nothing_mentions(unnamed, going):
     rows = have(pages__body=["b.jpg"])
-    declared = Declared(columns=KEYS.columns, unnamed=[unnamed])
+    declared = declare(columns=KEYS.columns, unnamed=[unnamed])
     assert find_garbage(["up/a.jpg", "up/b.jpg", "upper/c.jpg"], rows, rows, declared) == going
 
 
 def test_unnamed_spares_what_a_web_server_reads():
     paths = ["up/.htaccess", "up/.well-known/a", "up/index.php", "up/Web.config", "up/my-index.php"]
-    declared = Declared(columns=KEYS.columns, unnamed=["*"])
+    declared = declare(columns=KEYS.columns, unnamed=["*"])
     assert find_garbage(paths, have(), have(), declared) == {"up/my-index.php"}
 
 
@@ -87,7 +77,7 @@ def test_unnamed_spares_what_a_web_server_reads():
 def test_id_in_the_folder_spares_an_unnamed_file_unless_it_is_an_owners(rows, going):
     keys = [f"users/{LONG}/{each}.png" for each in range(rows)]
     database = have(*keys, users__id=[LONG])
-    declared = Declared(columns=KEYS.columns, unnamed=["*"])
+    declared = declare(columns=KEYS.columns, unnamed=["*"])
     assert len(find_garbage([*keys, f"users/{LONG}/lost.jpg"], database, database, declared)) == going
 
 
@@ -98,7 +88,7 @@ def test_column_that_changes_to_bare_names_keeps_its_files():
 
 @pytest.mark.parametrize(("label", "goes"), [("users.avatar", False), ("photos.title", True)])
 def test_shared_bare_name_holds_unless_its_table_has_the_paths(label, goes):
-    declared = Declared(columns=["photos.key", label])
+    declared = declare(columns=["photos.key", label])
     before = Rows({"photos.key": ["up/a.jpg"], label: ["a.jpg"]})
     after = Rows({"photos.key": [], label: ["a.jpg"]})
     assert bool(find_garbage(["up/a.jpg", "thumbs/a.jpg"], before, after, declared)) is goes
@@ -108,7 +98,7 @@ def test_query_gives_evidence_and_holds():
     paths = ["videos/1/a.ts", "videos/2/a.ts", "videos/3/a.ts", "videos/4/a.ts"]
     before = Rows({}, by_query=["videos/1/*", "videos/2/*", "videos/3/*"])
     after = Rows({"pages.body": ["/videos/3/index.m3u8"]}, by_query=["videos/1/*"])
-    assert find_garbage(paths, before, after, Declared(query="SELECT")) == {"videos/2/a.ts"}
+    assert find_garbage(paths, before, after, declare(query="SELECT")) == {"videos/2/a.ts"}
 
 
 def test_column_that_is_gone_voids_the_survey():
@@ -143,4 +133,4 @@ def test_too_many_columns_for_the_files_are_refused(monkeypatch):
     monkeypatch.setattr("garbagetruck.survey.rules.naming.CLAIMS_MAX", 2)
     rows = Rows({f"tenant{each}.key": ["a.jpg"] for each in range(3)})
     with pytest.raises(SurveyError, match="over 2 columns"):
-        take_survey(list_files("a.jpg"), rows, Declared(columns=[each.label for each in rows.list_columns()]))
+        take_survey(list_files("a.jpg"), rows, declare(columns=[each.label for each in rows.list_columns()]))

@@ -7,6 +7,7 @@ import pytest
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.survey.places.interface import MARK
 from tests.support.waiting import eventually
 from tests.unit.cleanup.references.stage import RowsHandler, create, declare
 
@@ -67,6 +68,22 @@ async def test_erasure_waits_while_except_covers_its_file(stage, photos, file):
     erase(stage, file)
     await stage.clean(1)
     assert "`except`" in stage.why_it_waits("a")
+
+
+@pytest.mark.parametrize("folder", ["..", ".", "inner"])
+async def test_erasure_leaves_the_place_of_another_cluster_alone_before_any_survey(stage, photos, folder):
+    file = create(photos / "inner" / "a")
+    (photos / folder / MARK).write_text('{"founding": "0", "cluster_id": "production", "incarnation": 1}')
+    erase(stage, file)
+    await stage.clean(1)
+    assert "'production'" in stage.why_it_waits("a")
+
+
+@pytest.mark.parametrize("folder", ["absent", "a"])
+async def test_erasure_of_a_file_without_a_folder_ends(stage, file, folder):
+    erase(stage, file.parent / folder / "b")
+    await stage.clean(1)
+    assert not stage.is_tracked("b")
 
 
 async def test_one_reading_serves_many_erasures(stage, rows, photos):
