@@ -89,6 +89,13 @@ def test_mention_is_reported_and_does_not_stop_an_erasure(site, photo):
     assert "posts.body" in erase(site, photo).targets[0].mention
 
 
+def test_link_is_reported_and_does_not_stop_an_erasure(site, photo):
+    photo.with_name("alias").symlink_to(photo.name)
+    site.drop(photo)
+    site.advance("1h")
+    assert "symbolic link" in erase(site, photo).targets[0].mention
+
+
 def test_star_is_reported_and_does_not_stop_an_erasure(site, photo):
     thumbnail = site.write(f"small/{photo.name}.64.png")
     site.advance("1h")

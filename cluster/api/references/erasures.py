@@ -75,6 +75,8 @@ def _describe_mention(holding: Holding) -> str:
         return f"the last survey found it mentioned in {holding.column or 'a column'}"
     if holding.standing is Standing.HELD:
         return "the last survey found a value that may mean it"
+    if holding.standing is Standing.LINKED:
+        return "the last survey found a symbolic link to it, or that it is a file of the database"
     if holding.standing is Standing.NAMED and holding.column == QUERY:
         return "the last survey found that `query` covered it, perhaps with a `*`"
     return ""

@@ -43,7 +43,7 @@ _FATES = frozendict(
         Standing.UNCONFIRMED: "no survey has seen a row name it, so it stays until a row names a newer file",
         Standing.WAITING: "no row names it, so it is due for deletion {when}, unless a row needs it by then",
         Standing.EXCESS: "no row names it, but more files have lost their rows than `rows_max` allows, so it waits for {approve}",
-        Standing.DUE: "no row names it, and its undo window is over, so it is cleaned",
+        Standing.DUE: "no row names it, and its undo window is over, so it is due for cleanup",
         Standing.GONE: "it was deleted, and comes back if a row names it while the store has a copy",
         Standing.WANTED_BACK: "it was deleted, and a row in {column} names it again, perhaps by chance; {approve} brings it back",
     }

@@ -189,7 +189,10 @@ class Store:
                 return _parse_current_objects(page), _find_next_markers("list_objects_v2", page, arguments)
         page = await self._fetch_page("list_object_versions", bucket, arguments)
         _require_plain_next_key(page)
-        return _parse_current_objects(page), _find_next_markers("list_object_versions", page, arguments)
+        # An object from before the bucket's versioning stays marked as the latest after it has been overwritten.
+        oldest_first = sorted(reversed(_parse_current_objects(page)), key=lambda each: each.modified)
+        newest = {each.key: each for each in oldest_first}
+        return list(newest.values()), _find_next_markers("list_object_versions", page, arguments)
 
     async def iter_versions(self, bucket: str, prefix: str) -> AsyncGenerator[list[ObjectVersion]]:
         """Yield all versions and delete markers with this prefix, page by page. A key's newest data comes first."""

@@ -241,6 +241,16 @@ async def test_seaweed_brings_back_an_object_that_is_older_than_its_versioning(s
         assert ((await place.observe("a")).sighted, await place.copies()) == (listed["a"], [])
 
 
+@pytest.mark.long
+async def test_seaweed_lists_an_overwritten_object_once(s3_server):
+    async with bucket_of(s3_server, versioned=False) as bucket, bucket.handler("none") as blobs:
+        await bucket.write("up/a", b"old")
+        await bucket.keep_versions("Enabled")
+        await bucket.write("up/a", b"newest")
+        listed = await Place(blobs).ask(lambda store: list(store.list_files()))
+        assert [each.size for each in listed] == [len(b"newest")]
+
+
 # -- rights and failures ----------------------------------------------------------------------------------------
 
 
