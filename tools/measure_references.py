@@ -108,13 +108,14 @@ async def measure_acquires(site: Site, files: int, rounds: int, idle_s: int) -> 
                 async with run_in_background(probe.run(subject.acquire)):
                     idle, survey = await take_turns(truck, number + 1, idle_s)
                 assert not probe.failures, probe.failures
-                row = {
+                row: Row = {
+                    "round": len(rows),
                     "idle_p99_ms": probe.samples([idle]).percentile_ms(0.99),
                     "survey_p99_ms": probe.samples([survey]).percentile_ms(0.99),
                     "survey_ms": (survey[1] - survey[0]) / 1e6,
                 }
                 print(row, flush=True)
-                rows.append({"round": len(rows)} | row)
+                rows.append(row)
             return [*rows, {"elections": await read_term(subject) - first_term}]
 
 

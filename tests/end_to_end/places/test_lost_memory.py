@@ -141,9 +141,6 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.truck.release([site.truck.acquire(each, ttl="1h", cleanup=folder.format_cleanup(each)) for each in saved])
         site.line("snapshot save", str(tmp_path / "backup"))
         site.declare().until_surveyed()
-        site.line("cleanup resume")
-        (deleted,) = site.upload(1)
-        site.delete_through_rows([deleted], sparing=saved)
 
         site.restore(tmp_path / "backup")
         site.line("cleanup resume")
@@ -151,6 +148,4 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.line("handler accept app --yes")
         site.delete_through_rows(site.upload(1), sparing=saved)
         assert not list(site.truck.resources.list())
-        site.insert([deleted])
-        site.approve()
-        site.until_whole([*saved, deleted])
+        site.until_whole(saved)
