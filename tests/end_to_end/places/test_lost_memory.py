@@ -141,6 +141,8 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.truck.release([site.truck.acquire(each, ttl="1h", cleanup=folder.format_cleanup(each)) for each in saved])
         site.line("snapshot save", str(tmp_path / "backup"))
         site.declare().until_surveyed()
+        site.line("cleanup resume")
+        site.delete_through_rows(deleted := site.upload(1), sparing=saved)
 
         site.restore(tmp_path / "backup")
         site.line("cleanup resume")
@@ -148,4 +150,6 @@ def test_i19_backup_is_older_than_the_declaration(tmp_path, database, folder):
         site.line("handler accept app --yes")
         site.delete_through_rows(site.upload(1), sparing=saved)
         assert not list(site.truck.resources.list())
-        site.until_whole(saved)
+        site.insert(deleted)
+        site.approve()
+        site.until_whole(saved + deleted)
