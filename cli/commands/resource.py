@@ -498,7 +498,7 @@ def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
     lines = [f"{invocation.resource}: {_with_local_trash_time(story.summary, trash_times)}"]
     invocation = replace(invocation, resource=_get_explained_name(invocation.resource, story))
-    if trash_times and not any(each.is_held for each in story.rows):  # a survey has seen a held file in its place
+    if trash_times and not story.rows:  # the story of a place's file says whether that is there
         lines.append(TRASH_MAY_DIFFER)
     if story.kept:
         when = f" on {shapes.format_unix_ms_as_local_time(story.kept_wall_ms)}" if story.kept_wall_ms else ""

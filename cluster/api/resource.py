@@ -244,6 +244,8 @@ def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) ->
         why = "no resource that you may see there has it as its name or its target, or it is long gone"
     elif is_from_current_folder(name):
         why = "no resource there has this name, and a node does not know your current folder"
+    elif call.node.references.list_places():
+        why += "; for a file that rows hold, give its whole path or URL"
     if advice:
         why += f"; `{advice}` reaches further back"
     return errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)

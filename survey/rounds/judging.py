@@ -250,17 +250,26 @@ class Judging:
         if entry is None or entry.version != version or not entry.due:
             entry = Entry(key, version, _FIRST_ORDER, _FIRST_ORDER, due=MAY_HAVE_BEEN_DUE)
         naming = self.find_naming(number)
-        if naming is None:
+        wanting = naming[0] if naming else self._find_source_of_folder(number)
+        if wanting == NO_SOURCE:
             missed_ms = 0 if entry.standing == Standing.WANTED_BACK else entry.missed_ms
             return entry._replace(standing=Standing.GONE, missed_ms=missed_ms)
-        source, evidence = naming
         if entry.standing != Standing.WANTED_BACK or self._starts_again:
             entry = entry._replace(missed_ms=self._seen.at_ms)
-        entry = entry._replace(standing=Standing.WANTED_BACK, source=source, claim=evidence.claim)
-        is_sure = entry.due == WAS_DUE and not surprises.may_recur(self._seen.files.get_raw_path(number), evidence)
+        is_sure = False
+        if naming:
+            source, evidence = naming
+            entry = entry._replace(source=source, claim=evidence.claim)
+            is_sure = entry.due == WAS_DUE and not surprises.may_recur(self._seen.files.get_raw_path(number), evidence)
         if is_sure or entry.missed_ms <= self._order.approved_ms:
             self.returning.append(number)
-        return entry
+        return entry._replace(standing=Standing.WANTED_BACK, mention=wanting)
+
+    def _find_source_of_folder(self, number: int) -> int:
+        for sighting, sources in zip(self._seen.sightings, self._sources.by_declaration, strict=True):
+            if column := sighting.find_column_of_folder(number):
+                return sources[column.label]
+        return NO_SOURCE
 
     def _carry_deleted(self) -> Iterator[Entry]:
         """Yield the deleted files that count towards `rows_max`, and keep an entry for those without a copy."""

@@ -44,7 +44,7 @@ class Entry(NamedTuple):
     """What the evidence comes from: the hash of a column or of a query, or `LEASE`."""
     claim: int = 0
     mention: int = NO_SOURCE
-    """The hash of a column that mentions the file."""
+    """The hash of a column that mentions the file, or that wants it back."""
     searches: int = 0
     """How many searches have not found the file since it was missed, up to two."""
     standing: int = 0

@@ -22,9 +22,9 @@ _WITH_EXAMPLES = (Standing.WAITING, Standing.EXCESS, Standing.DUE, Standing.WANT
 
 def build_verdict(entry: Entry, windows: Windows, labels: Mapping[int, str]) -> Verdict:
     standing = Standing(entry.standing)
-    if standing in (Standing.NAMED, Standing.WANTED_BACK):
+    if standing is Standing.NAMED:
         return Verdict(standing, column=labels.get(entry.source, ""))
-    if standing is Standing.MENTIONED:
+    if standing in (Standing.MENTIONED, Standing.WANTED_BACK):
         return Verdict(standing, column=labels.get(entry.mention, ""))
     if standing in (Standing.WAITING, Standing.EXCESS, Standing.DUE):
         return Verdict(standing, goes_ms=windows.estimate_going_ms(entry))

@@ -106,17 +106,13 @@ class _Round:
     def _look(self) -> Seen:
         order = self._order
         files = Files(self._store.list_files())
+        listed = len(files)
+        keys = array("Q", map(self._hashes.of_path, files.list_raw_paths()))
         linked = self._store.list_linked() | self._list_files_of_databases()
         ownership.require_no_rival(self._store, order.owner)  # the listing has found the marks below the place
         if not order.policy.irreversible:
             self._obstacle = self._store.find_undo_problem()
         copies = self._list_copies()
-        if copies and not self._store.folder:
-            # SeaweedFS goes on listing a hidden object that is older than its bucket's versioning.
-            hidden = {(each.file.path, each.file.version) for each in copies.values()}
-            files = Files(each for each in files if (each.path, each.version) not in hidden)
-        listed = len(files)
-        keys = array("Q", map(self._hashes.of_path, files.list_raw_paths()))
         for key in keys if copies else ():
             copies.pop(key, None)
         self._copies = list(copies.values())
@@ -253,7 +249,7 @@ class _Round:
             obstacle=self._obstacle,
         )
         returns = [
-            Return(self._copies[number - seen.listed], self._labels[judging.entries[number].source])
+            Return(self._copies[number - seen.listed], self._labels[judging.entries[number].mention])
             for number in judging.returning[:RETURNS_MAX]
         ]
         return Report(

@@ -1,5 +1,6 @@
 """Decides what is so unusual that it waits for an operator's approval. This module is pure."""
 
+import re
 from collections import Counter
 
 from garbagetruck.base.units import DAY_MS
@@ -11,6 +12,9 @@ from garbagetruck.survey.rules.paths import fold_path, is_distinct
 ROWS_MAX_MIN = 100
 """The default of `rows_max` is a tenth of the files that rows have named, and at least this."""
 MISSING_RISE_MIN = 20
+
+_RANDOM_WORD = re.compile(rb"(?<![^\W_])(?=[0-9a-f]*[0-9][a-f])[0-9a-f]{8,}(?![^\W_])")
+"""Matches eight or more hexadecimal digits with a letter after a number, which many applications put before a name."""
 
 
 def choose_rows_max(configured: int | None, files_of_rows: int) -> int:
@@ -48,4 +52,5 @@ def may_recur(path: bytes, evidence: Evidence) -> bool:
         named = claims.take_claimed_part(path, evidence.claim) + b"/"
     else:
         named = claims.take_claimed_part(path, evidence.claim)
-    return not (is_distinct(fold_path(named.removesuffix(b"/"))) or any(list_ids(named)))
+    is_long = is_distinct(fold_path(named.removesuffix(b"/")))
+    return not (is_long or any(list_ids(named)) or _RANDOM_WORD.search(named))

@@ -58,9 +58,14 @@ class Sighting:
             claim = names.claims[file] if names.claims else claims.NONE
             if claim and not (claim == claims.SHARED_NAME and _is_uploaded_name(column, earlier)):
                 return True
+        return self.find_column_of_folder(file) is not None
+
+    def find_column_of_folder(self, file: int) -> Column | None:
+        """Return a column in which a value is the path of a folder above the file."""
+        for column, names in self.names.items():
             if names.folders and not names.folders.isdisjoint(list_folders_of(self.files, file)):
-                return True
-        return False
+                return column
+        return None
 
     def _list_claims(self, file: int) -> list[tuple[Column | None, int]]:
         return [(column, names.claims[file]) for column, names in self.names.items() if names.claims]

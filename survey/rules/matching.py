@@ -88,7 +88,10 @@ class Matcher:
         return fits
 
     def match_folder(self, string: bytes) -> bytes:
-        """Return the folded path of the folder with which a string ends, or nothing if there is none."""
+        """Return the folded path of the folder with which a string or its URL's path ends, or else nothing."""
+        return self._match_folder(string) or self._match_folder(_QUERY_OR_FRAGMENT.split(string, maxsplit=1)[0])
+
+    def _match_folder(self, string: bytes) -> bytes:
         path = fold_path(string).removesuffix(b"/")
         if not (b"/" in string or b"\\" in string or _WORD_FOR_A_FOLDER.fullmatch(path)):
             return b""

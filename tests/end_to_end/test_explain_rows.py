@@ -30,7 +30,7 @@ def test_explain_and_scan_say_what_holds_each_file(site):
     assert "mentioned in posts.body" in explain(site, draft)
     assert "`except`" in explain(site, default)
     assert "no survey has seen a row name it" in explain(site, stray)
-    assert "has not seen it" in explain(site, unseen)
+    assert "has seen no such file" in explain(site, unseen)
     assert "there is no such file" in explain(site, site.media / "typo")
     report = site.line.json(f"scan --older-than 0s --cleanup file:path={{name}} --folder {site.root}")
     assert report["unexplained"]["samples"] == ["media/stray"]

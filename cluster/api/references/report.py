@@ -44,7 +44,7 @@ class PlaceProblem:
     advice: str = ""
     """The command that ends the problem, without the program's name."""
     holds_back: bool = True
-    """False if the problem is that of a node which does not lead."""
+    """False if deletions go on: the problem is that of a node which does not lead, or only returns wait."""
 
     @property
     def is_fault(self) -> bool:
@@ -303,7 +303,9 @@ def _find_surprises(place: PlaceFacts) -> Iterator[PlaceProblem]:
         f"an approval is needed in {_name_place(place)}: {'; '.join(surprises)}; if that is a mistake, correct the rows,"
         f" and otherwise run {_quote(advice)}"
     )
-    yield PlaceProblem(place=place, reason=WarningReason.APPROVAL_NEEDED, text=text, advice=advice)
+    holds_back = bool(excess) or summary.has_more_missing
+    reason = WarningReason.APPROVAL_NEEDED
+    yield PlaceProblem(place=place, reason=reason, text=text, advice=advice, holds_back=holds_back)
 
 
 def _identify(place: PlaceFacts) -> PlaceKey:

@@ -195,7 +195,9 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, when: 
         named = f"a row refers to it in {holding.column or 'a column'}, but " if standing is Standing.NAMED else ""
         return f"{named}there is no such file"
     if standing is None:
-        return "the last survey has not seen it, and it stays at least until one has" + describe_wait(subject.place)
+        return "the last survey has seen no such file, and a new one stays at least until one has" + describe_wait(
+            subject.place
+        )
     if presence is Presence.FILE and standing in _DELETED:
         return "the file exists again, and the next survey will judge it" + describe_wait(subject.place)
     approve = format_inline("handler", "approve", *argument_words(subject.place.handler))

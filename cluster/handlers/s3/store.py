@@ -189,10 +189,8 @@ class Store:
                 return _parse_current_objects(page), _find_next_markers("list_objects_v2", page, arguments)
         page = await self._fetch_page("list_object_versions", bucket, arguments)
         _require_plain_next_key(page)
-        # An object from before the bucket's versioning stays marked as the latest after it has been overwritten.
-        oldest_first = sorted(reversed(_parse_current_objects(page)), key=lambda each: each.modified)
-        newest = {each.key: each for each in oldest_first}
-        return list(newest.values()), _find_next_markers("list_object_versions", page, arguments)
+        current = _select_current_in_seaweedfs(_parse_all_versions(page), markers.get("key-marker"))
+        return current, _find_next_markers("list_object_versions", page, arguments)
 
     async def iter_versions(self, bucket: str, prefix: str) -> AsyncGenerator[list[ObjectVersion]]:
         """Yield all versions and delete markers with this prefix, page by page. A key's newest data comes first."""
@@ -834,6 +832,18 @@ def _parse_whole_seconds(moment: str) -> float:
 def _parse_current_objects(page: Answer) -> list[ObjectVersion]:
     """Return the current objects in one page of a listing, skipping older versions and delete markers."""
     return [_parse_object(each) for each in (*page.entries["Contents"], *filter(_is_latest, page.entries["Version"]))]
+
+
+def _select_current_in_seaweedfs(page: Sequence[ObjectVersion], begun_key: str | None) -> list[ObjectVersion]:
+    """Return the current objects of a page of versions. An earlier page has had the newest version of `begun_key`.
+
+    An object from before the bucket's versioning stays marked as the latest, even below newer versions and markers.
+    """
+    latest = [each for each in page if each.is_latest and each.key != begun_key]
+    replaced = {each.key for each in latest if each.version_id != NULL_VERSION}
+    return [
+        each for each in latest if not (each.is_marker or (each.version_id == NULL_VERSION and each.key in replaced))
+    ]
 
 
 def _parse_all_versions(page: Answer) -> list[ObjectVersion]:

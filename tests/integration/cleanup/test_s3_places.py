@@ -228,27 +228,25 @@ async def test_listings_are_complete_across_pages(request, server, monkeypatch):
 
 
 @pytest.mark.long
-async def test_seaweed_brings_back_an_object_that_is_older_than_its_versioning(s3_server):
-    async with bucket_of(s3_server, versioned=False) as bucket, bucket.handler("none") as blobs:
-        await bucket.write("up/a")
-        await bucket.keep_versions("Enabled")
-        place = Place(blobs)
-        listed = await place.files()
-        await place.delete("a")
-        (copy,) = await place.copies()
-        assert (copy.file.size, copy.file.version) == listed["a"]
-        assert await place.bring_back(copy)
-        assert ((await place.observe("a")).sighted, await place.copies()) == (listed["a"], [])
-
-
-@pytest.mark.long
-async def test_seaweed_lists_an_overwritten_object_once(s3_server):
+@pytest.mark.parametrize("page_size", [1, 1_000])
+@pytest.mark.parametrize("later", [[], [b"newest"]])
+async def test_object_that_is_older_than_the_versioning_of_seaweedfs_goes_and_comes_back(
+    s3_server, monkeypatch, later, page_size
+):
+    monkeypatch.setattr(bucket_place, "PAGE_KEYS_MAX", page_size)
     async with bucket_of(s3_server, versioned=False) as bucket, bucket.handler("none") as blobs:
         await bucket.write("up/a", b"old")
         await bucket.keep_versions("Enabled")
-        await bucket.write("up/a", b"newest")
-        listed = await Place(blobs).ask(lambda store: list(store.list_files()))
-        assert [each.size for each in listed] == [len(b"newest")]
+        for each in later:
+            await bucket.write("up/a", each)
+        place = Place(blobs)
+        (listed,) = await place.ask(lambda store: list(store.list_files()))
+        assert (await place.observe("a")).sighted == (listed.size, listed.version)
+        await place.delete("a")
+        (copy,) = await place.copies()
+        assert (copy.file, await place.files()) == (listed, {})
+        assert await place.bring_back(copy)
+        assert (await place.files(), await place.copies()) == ({"a": (listed.size, listed.version)}, [])
 
 
 # -- rights and failures ----------------------------------------------------------------------------------------

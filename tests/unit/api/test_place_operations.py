@@ -104,14 +104,12 @@ async def test_status_says_why_a_place_waits(api, rows, places, reason, words, c
 async def test_status_asks_for_an_approval_until_it_is_given(api, rows, found, words, files):
     survey(api, **found)
     status = await status_of(api)
-    (warning,), (notice,), (place,) = status.warning_details, status.cleanup.held_back, status.places
-    assert (status.healthy, warning.reason, notice.go_on) == (
-        True,
-        "approval_needed",
-        "garbagetruck handler approve app",
-    )
+    (warning,), (place,) = status.warning_details, status.places
+    assert (status.healthy, warning.reason) == (True, "approval_needed")
+    held_back = [each.go_on for each in status.cleanup.held_back]
+    assert held_back == ([] if found is WANTED else ["garbagetruck handler approve app"])
     assert (place.needs_approval, place.awaiting_approval) == (True, files)
-    assert words in notice.description
+    assert words in warning.warning
     assert "secret" not in str(status)
     await approving(api, await shown_by(api))
     status = await status_of(api)

@@ -115,7 +115,7 @@ async def orphan(site, name, *paths):
         ("newest", "until a row names a newer file", {}),
         ("gone", "comes back if a row names it", {}),
         ("wanted", "`handler approve app` brings it back", {"awaits_approval": True}),
-        ("unseen", "the last survey has not seen it", {}),
+        ("unseen", "the last survey has seen no such file", {}),
         ("stray", "no survey has seen a row name it", {"undo_left_ms": None, "problem": None}),
     ],
 )

@@ -360,16 +360,24 @@ def test_file_that_has_come_back_and_is_deleted_by_somebody_else_waits_for_an_ap
     assert leader.recall(LONG).standing is Standing.WANTED_BACK
 
 
-def test_object_comes_back_although_its_bucket_still_lists_it():
-    leader = drop(LONG)
-    leader.wait("9d")
-    (leader.store.files[LONG],) = leader.store.trash
-    leader.keys.append(LONG)
-    assert [each.copy.file.path for each in leader.survey().returns] == [LONG]
+def test_file_of_a_folder_whose_row_is_back_waits_for_an_approval():
+    leader = Leader(unnamed=("up",))
+    leader.store.write("up/17/first.ts")
+    leader.survey()
+    leader.upload(OTHER)
+    leader.wait("10d")
+    leader.keys.append("up/17/")
+    leader.survey()
+    assert leader.recall("up/17/first.ts") == Holding(standing=Standing.WANTED_BACK, column="photos.key")
+    leader.approve()
+    leader.wait("10d")
+    assert leader.left == {OTHER, "up/17/first.ts"}
 
 
 @pytest.mark.parametrize("column", ["photos.key", "pages.body"])
-@pytest.mark.parametrize("value", ["videos/17/", "https://cdn.example/videos/17", '{"folder": "videos/17", "n": 2}'])
+@pytest.mark.parametrize(
+    "value", ["videos/17/", "https://cdn.example/videos/17/?token=a/b", '{"folder": "videos/17", "n": 2}']
+)
 def test_row_that_has_only_a_folder_keeps_its_files(column, value):
     leader = Leader(unnamed=("videos",))
     leader.store.write("videos/17/first.ts", "videos/170/second.ts")
@@ -403,6 +411,23 @@ def test_copy_is_offered_for_approval_after(change):
     leader.approve()
     leader.survey()
     assert LONG in leader.left
+
+
+@pytest.mark.parametrize(
+    ("path", "is_back"),
+    [
+        ("up/2/bb9e37aa-me.png", True),
+        ("up/me_df19011a.png", True),
+        ("up/20270109.png", False),
+        ("up/face1234.png", False),
+    ],
+)
+def test_short_name_comes_back_by_itself_only_with_a_random_word(path, is_back):
+    leader = drop(path)
+    leader.wait("9d")
+    leader.keys.append(path)
+    leader.survey()
+    assert (path in leader.left) == is_back
 
 
 def test_file_that_goes_while_a_survey_meets_a_lost_record_comes_back_with_an_approval():
