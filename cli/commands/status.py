@@ -73,7 +73,7 @@ app = typer.Typer()
 def status(
     invocation: Invocation,
     strict: Annotated[
-        bool, typer.Option("--strict", description="Also exit with 1 if held-back cleanups need an operator.")
+        bool, typer.Option("--strict", description="Also exit with 1 if cleanups or places need an operator.")
     ] = False,
     safe_to_stop: Annotated[
         bool, typer.Option("--safe-to-stop", description="Exit with 0 if it is safe to stop any one node, else with 1.")
@@ -103,7 +103,10 @@ def status(
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
         print_note(f"Warning: {mark}{add_full_commands(invocation, warning, [found.warning_advice.get(warning, '')])}")
-    fails = not shown["healthy"] or (strict and _list_blocked_cleanup_reasons(shown["cleanup"]))
+    needs_operator = _list_blocked_cleanup_reasons(shown["cleanup"]) or any(
+        each.needs_approval for each in found.places
+    )
+    fails = not shown["healthy"] or (strict and needs_operator)
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)

@@ -34,6 +34,9 @@ from garbagetruck.survey.surveying import search_database, shorten_labels, take_
 RETURNS_MAX = 10_000
 """The most files that come back after one round."""
 
+type Dropped = Sequence[bytes] | None
+"""The values that the triggers of version 0.8 have seen dropped for one declaration, or None if it has no triggers."""
+
 
 def run_round(order: Order, store: PlaceStore, databases: Sequence[Database], elapsed_ms: Callable[[], int]) -> Report:
     """Survey a place, with one database for each declaration. Raise `SurveyError` or `RivalError`.
@@ -55,8 +58,6 @@ class _Round:
         self._hashes = Hashes(order.owner.key, order.target)
         self._sources = Sources(order.declarations, self._hashes)
         self._earlier = Record()
-        self._may_have_other_copies = False
-        """True if surveys may have had files deleted of which the earlier record does not know."""
         self._copies: list[Copy] = []
         self._obstacle = ""
         self._labels = dict(self._sources.labels)
@@ -66,7 +67,8 @@ class _Round:
         for database, declaration in zip(self._databases, self._order.declarations, strict=True):
             check_rights(database, declaration.ignore)
         ownership.require_no_rival(self._store, order.owner)
-        self._read_record()
+        if order.serial:  # otherwise a record is another cluster's, or its evidence has ended with its declaration
+            self._earlier = Record.decode(self._store.read_record(), self._hashes)
         situation = self._identify_situation()
         seen = self._look()
         header = self._earlier.header
@@ -82,15 +84,6 @@ class _Round:
         ownership.mark_place(self._store, order.owner)
         serial = self._write_record(judging, situation)
         return self._report(serial, seen, judging, missing, has_more_missing=has_more_missing)
-
-    def _read_record(self) -> None:
-        """A record before the first survey is that of another cluster or of an ended declaration: no evidence."""
-        order = self._order
-        stored = self._store.read_record()
-        if order.serial:
-            self._earlier = Record.decode(stored, self._hashes)
-        has_had_others = bool(order.owner.overruled or (stored and not order.serial))
-        self._may_have_other_copies = has_had_others or self._earlier.header.serial != order.serial
 
     def _now_ms(self) -> int:
         """Return a time after the last survey, so that an approval of that one covers nothing of this one."""
@@ -112,7 +105,9 @@ class _Round:
         ownership.require_no_rival(self._store, order.owner)  # the listing has found the marks below the place
         if not order.policy.irreversible:
             self._obstacle = self._store.find_undo_problem()
-        copies = self._list_copies()
+        named = zip(self._databases, order.declarations, strict=True)
+        dropped = [database.read_dropped_values(declaration.name) for database, declaration in named]
+        copies = self._list_copies(may_be_any=self._may_have_unknown_deletions(dropped))
         for key in keys if copies else ():
             copies.pop(key, None)
         self._copies = list(copies.values())
@@ -130,7 +125,7 @@ class _Round:
             copies=len(self._copies),
             sightings=sightings,
             columns=dict(self._list_columns()),
-            dropped=dict(self._read_triggers(files)),
+            dropped=dict(self._read_triggers(files, dropped)),
             linked=linked,
             at_ms=self._now_ms(),
         )
@@ -148,10 +143,17 @@ class _Round:
         own = list_own_files(self._databases) if start else ()
         return {each.removeprefix(start) for each in own if each.startswith(start)}
 
-    def _list_copies(self) -> dict[int, Copy]:
+    def _may_have_unknown_deletions(self, dropped: Sequence[Dropped]) -> bool:
+        """Return True if files may have been deleted for their rows of which the earlier record does not know."""
+        order = self._order
+        if order.serial:
+            return bool(order.owner.overruled) or self._earlier.header.serial != order.serial
+        return bool(self._store.read_marks()) or any(each is not None for each in dropped)
+
+    def _list_copies(self, *, may_be_any: bool) -> dict[int, Copy]:
         """Return, by key, a copy of each file that surveys have had deleted, or may have."""
         earlier = self._earlier
-        if not (self._may_have_other_copies or any(each.due for each in earlier.entries)):
+        if not (may_be_any or any(each.due for each in earlier.entries)):
             return {}
         copies: dict[int, Copy] = {}
         for copy in self._store.list_copies():
@@ -159,7 +161,7 @@ class _Round:
             entry = earlier.find(key)
             if entry and entry.due and entry.version == hash_version(copy.file.size, copy.file.version):
                 copies[key] = copy
-            elif self._may_have_other_copies or (entry and entry.due):
+            elif may_be_any or (entry and entry.due):
                 copies.setdefault(key, copy)
         return copies
 
@@ -171,13 +173,12 @@ class _Round:
                 if column.label in sources:
                     yield sources[column.label], column
 
-    def _read_triggers(self, files: Files) -> Iterator[tuple[int, tuple[int, int]]]:
+    def _read_triggers(self, files: Files, all_dropped: Sequence[Dropped]) -> Iterator[tuple[int, tuple[int, int]]]:
         """Note the triggers of version 0.8 as an obstacle. At a first survey, yield the files that they saw go."""
         order = self._order
-        for database, declaration, sources in zip(
-            self._databases, order.declarations, self._sources.by_declaration, strict=True
+        for dropped, declaration, sources in zip(
+            all_dropped, order.declarations, self._sources.by_declaration, strict=True
         ):
-            dropped = database.read_dropped_values(declaration.name)
             if dropped is None:
                 continue
             remove = format_inline(PROGRAM, "handler", "sql", *argument_words(declaration.handler), "--remove")

@@ -111,7 +111,7 @@ def test_old_grants_get_a_remedy_and_are_enough_for_an_erasure(database, leader)
 
 
 def test_erasure_runs_despite_the_triggers_and_the_old_grants(database, garbagetruck_cluster, tmp_path):  # noqa: F811
-    file = tmp_path / "root/photos" / DROPPED
+    file = tmp_path / "files/photos" / DROPPED
     file.parent.mkdir(parents=True)
     file.touch()
     database.references = {"photos": PHOTOS | {"place": str(file.parent)}}

@@ -48,6 +48,7 @@ _FATES = frozendict(
         Standing.WANTED_BACK: "it was deleted, and a row in {column} names it again, perhaps by chance; {approve} brings it back",
     }
 )
+_RETURNING = "it was deleted, and a row in {column} names it again, so it is to come back"
 _DELETED = (Standing.GONE, Standing.WANTED_BACK)
 
 
@@ -165,7 +166,8 @@ async def explain_subject(call: Call, subject: Subject, clock_ms: int) -> resour
         message.columns.append(holding.column)
     message.is_excepted = holding.standing is Standing.EXCEPTED
     if subject.tracking not in (Tracking.KEPT, Tracking.TO_BE_ERASED):
-        message.awaits_approval = holding.standing in (Standing.EXCESS, Standing.WANTED_BACK)
+        is_surprise = holding.standing in (Standing.EXCESS, Standing.WANTED_BACK)
+        message.awaits_approval = is_surprise and not _is_returning(place, holding.standing)
         _add_time_of_going(message, holding, clock_ms, machine.time_of_day(clock_ms))
     message.description = describe_file(subject, holding, presence, _describe_time_of_going(message))
     return message
@@ -201,12 +203,17 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, when: 
     if presence is Presence.FILE and standing in _DELETED:
         return "the file exists again, and the next survey will judge it" + describe_wait(subject.place)
     approve = format_inline("handler", "approve", *argument_words(subject.place.handler))
-    fate = _FATES[standing].format(column=holding.column or "a column", when=when, approve=approve)
+    words = _RETURNING if _is_returning(subject.place, standing) else _FATES[standing]
+    fate = words.format(column=holding.column or "a column", when=when, approve=approve)
     if presence is Presence.FILE and subject.was_cleaned:
         fate = f"the file exists again: {fate}"
     if standing.is_going and subject.tracking is Tracking.PROTECTED:
         fate += "; but it stays while it is leased or held"
     return fate + describe_wait(subject.place) if standing.is_going or standing in _DELETED else fate
+
+
+def _is_returning(place: PlaceFacts, standing: Standing | None) -> bool:
+    return standing is Standing.WANTED_BACK and not place.awaits_approval
 
 
 def _describe_file_beyond_surveys(subject: Subject, holding: Holding) -> str:

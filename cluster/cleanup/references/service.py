@@ -18,6 +18,7 @@ from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.links import trace_route
+from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
 from garbagetruck.cluster.cleanup.references.questions import Questions
 from garbagetruck.cluster.cleanup.references.surveyor import Context, Surveyor
@@ -25,7 +26,7 @@ from garbagetruck.cluster.cleanup.references.surveyors import Surveyors
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.operations import RecordPlace
 from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
 from garbagetruck.cluster.machine.references.place_relations import is_within
@@ -68,7 +69,7 @@ class NodeReferences(ApplyListener):
             registry=registry,
             run_job=run_job,
             boottime_ns=boottime_ns,
-            count_pauses=lambda: self._pauses,
+            pauses=Pauses(machine),
             counts=Counter(),
         )
         self.surveyors = Surveyors(self.places, context, Questions(machine, run_job, run_blocking), leads)
@@ -80,12 +81,6 @@ class NodeReferences(ApplyListener):
         self._has_caught_up = has_caught_up
         self._run_blocking = run_blocking
         self._surveying = asyncio.Semaphore(SURVEYS_AT_ONCE_MAX)
-        self._pauses = 0
-        """How often the whole cluster was paused or resumed. It is odd while the cluster is paused."""
-
-    @override
-    def on_applied(self, applied: Applied) -> None:
-        self._pauses += self._machine.cleanups_paused != self._pauses % 2
 
     @override
     def on_restored(self) -> None:
@@ -110,7 +105,7 @@ class NodeReferences(ApplyListener):
 
     def is_excepted(self, target: str) -> bool:
         place = self.places.find_around(target)
-        plan = place and self.places.plans.get(place.target)
+        plan = None if place is None else self.places.plans.get(place.target)
         return plan is not None and plan.policy.is_excepted(naming.to_path(target, plan.target))
 
     async def look_up(self, targets: Sequence[str]) -> Mapping[str, Holding]:

@@ -25,6 +25,7 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, Propos
 from garbagetruck.cluster.cleanup.references import jobs, naming, rulings, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.handover import Handover
+from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner
 from garbagetruck.cluster.cleanup.references.rulings import NEXT_SURVEY, Course, Ruling
 from garbagetruck.cluster.cleanup.references.tracked import Life, Tracked, find_tracked, get_life, is_made_by_survey
@@ -58,8 +59,7 @@ class Context:
     registry: HandlerRegistry
     run_job: RunJob
     boottime_ns: Callable[[], int]
-    count_pauses: Callable[[], int]
-    """Returns a number that changes whenever the whole cluster is paused or resumed."""
+    pauses: Pauses
     counts: Counter[tuple[str, str]]
     """How many files were held, handed over and brought back, by the place's target and that word."""
 
@@ -71,7 +71,7 @@ class _Last:
     report: Report
     lives: dict[ResourceKey, Life]
     pauses: object
-    """What `_describe_pauses` returned before it began."""
+    """What `Pauses.describe` returned before it began."""
     namespaces: tuple[str, ...]
     ended_ns: int
 
@@ -97,7 +97,7 @@ class Surveyor:
     def next_ms(self) -> int:
         """When the next survey is due, in cluster time. That is at once after an operator's word, or after a pause."""
         last = self._last
-        is_after_pause = last is not None and last.pauses != self._describe_pauses(last.namespaces)
+        is_after_pause = last is not None and last.pauses != self._context.pauses.describe(last.namespaces)
         return 0 if is_after_pause or self._operators_word != self._read_operators_word() else self._next_ms
 
     @property
@@ -144,12 +144,7 @@ class Surveyor:
         if max(real_ms, self._ledger.clock_ms() - summary.ended_ms) > schedule.find_fresh_ms(self._interval_ms):
             return False
         is_last = read_summary(self._machine.surveys_of(self.plan.target).summary) == summary
-        return is_last and last.pauses == self._describe_pauses(last.namespaces)
-
-    def _describe_pauses(self, namespaces: tuple[str, ...]) -> object:
-        """A namespace gets a new revision with each pause, and with its end."""
-        revisions = [each and each.revision for each in map(self._machine.namespace, namespaces)]
-        return self._context.count_pauses(), revisions
+        return is_last and last.pauses == self._context.pauses.describe(last.namespaces)
 
     def _read_operators_word(self) -> object:
         known = self._machine.surveys_of(self.plan.target)
@@ -205,7 +200,7 @@ class Surveyor:
         began_ns = time.monotonic_ns()
         tracked = await find_tracked(target, self._machine, self._ledger)
         namespaces = tuple({self.plan.policy.namespace, *(namespace for namespace, _ in tracked.lives)})
-        pauses = self._describe_pauses(namespaces)
+        pauses = self._context.pauses.describe(namespaces)
         order = self._build_order(began_ms, tracked)
         report = await self._context.run_job(partial(jobs.take_round, self.plan.describe(), order, began_ns))
         if isinstance(report, RivalError):
@@ -247,7 +242,7 @@ class Surveyor:
         )
 
     async def _apply_rulings(self, last: _Last) -> None:
-        """Withdraw the orphans that are spared, and send the postponed cleanups that can go on to the gate again."""
+        """Withdraw the orphans that are spared, and send the postponed cleanups that have a new ruling to the gate."""
         for keys in batched(list(last.lives), GROUP_MAX):
             by_namespace: dict[str, list[CleanupOperation]] = defaultdict(list)
             for key in keys:
@@ -263,9 +258,9 @@ class Surveyor:
         if resource.state is ResourceState.ORPHANED and ruling.course is Course.FORGET and is_made_by_survey(resource):
             return WithdrawOrphan(*resource.key, resource.generation, ruling.reason)
         is_postponed = resource.state is ResourceState.DUE and resource.due_ms > self._ledger.clock_ms()
-        if is_postponed and ruling.course is not Course.WAIT:
-            return EndPostponement(*resource.key, resource.generation)
-        return None
+        answer = self._machine.handler_answer(resource)
+        waits_as_before = ruling.course is Course.WAIT and answer is not None and ruling.reason in answer.because
+        return EndPostponement(*resource.key, resource.generation) if is_postponed and not waits_as_before else None
 
     def _note_orphan(self, last: _Last, orphan: Resource) -> None:
         last.lives[orphan.key] = get_life(orphan)

@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
-from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, SizedIdentity
+from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
@@ -376,7 +376,7 @@ async def test_wrapper_gets_a_sized_identity(root):
     os.link(root / "b", root / "c")
     async with file_handler(root) as handler:
         sized, plain = [await Wrapper(handler).observe({"path": path}) for path in "ab"]
-    assert (type(sized), sized.size_bytes, type(plain)) == (SizedIdentity, 5, str)
+    assert (isinstance(sized, str), sized.size_bytes, plain.size_bytes) == (True, 5, None)
 
 
 async def test_row_batches_are_reserved_through_a_wrapper():

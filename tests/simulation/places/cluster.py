@@ -121,7 +121,6 @@ class Node:
         self._executor.stopped_leading(self._epoch)
 
     def on_applied(self, applied):
-        self._references.on_applied(applied)
         self._ledger.on_progress()
 
     def time_since_last_probe_ms(self):

@@ -4,7 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from garbagetruck.cluster.cleanup.references import gate, places, surveyor
+from garbagetruck.cluster.cleanup.references import gate, pauses, places
 from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rounds import judging, ownership, running, surprises, windows
 from garbagetruck.survey.rounds.record import Record
@@ -79,7 +79,7 @@ def a_recovery_goes_unnoticed(patch):
 
 @mutant(5, "the end of a pause", Faults.pause, Faults.pause, Faults.pause)
 def a_pause_needs_no_survey(patch):
-    patch.setattr(surveyor.Surveyor, "_describe_pauses", lambda *_: None)
+    patch.setattr(pauses.Pauses, "describe", lambda *_: None)
 
 
 @mutant(6, "nobody has approved", Faults.empty_table)
@@ -108,7 +108,7 @@ def any_file_at_the_path_goes(patch):
 
 @mutant(8, "has not come back")
 def no_copy_is_listed(patch):
-    patch.setattr(running._Round, "_list_copies", lambda *_: {})
+    patch.setattr(running._Round, "_list_copies", lambda *_, **__: {})
 
 
 @mutant(8, "may recur by chance")

@@ -114,7 +114,7 @@ async def orphan(site, name, *paths):
         ("kept", "it was kept", {}),
         ("newest", "until a row names a newer file", {}),
         ("gone", "comes back if a row names it", {}),
-        ("wanted", "`handler approve app` brings it back", {"awaits_approval": True}),
+        ("wanted", "so it is to come back", {"awaits_approval": False}),
         ("unseen", "the last survey has seen no such file", {}),
         ("stray", "no survey has seen a row name it", {"undo_left_ms": None, "problem": None}),
     ],
@@ -159,6 +159,13 @@ async def test_explain_says_why_no_survey_can_be_read(site, monkeypatch):
     site.place.hangs = True
     monkeypatch.setattr(rows, "TIMEOUT_SHARE", 0.001)
     assert "has not answered within" in await output_of(site.api, "resource explain /srv/p/row")
+
+
+async def test_explain_names_the_approval_that_a_return_waits_for(site):
+    summary = dataclasses.replace(PLACE.summary, amounts={Standing.WANTED_BACK: Amount(1, 1)})
+    site.place.facts = dataclasses.replace(PLACE, summary=summary)
+    (said,) = (await fields(site.api, "resource explain /srv/p/wanted"))["rows"]
+    assert ("`handler approve app` brings it back" in said["description"], said["awaits_approval"]) == (True, True)
 
 
 async def test_place_without_a_survey_is_not_said_to_have_no_rows(site):

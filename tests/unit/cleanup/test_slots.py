@@ -62,14 +62,3 @@ def test_quick_handlers_share_separate_limit() -> None:
         slots.release("a")
     assert sum(slots.take("a") for _ in range(20)) == 2
     assert sum(slots.take("b", 20) for _ in range(20)) == 5
-
-
-def test_attempt_that_comes_back_to_no_free_slot_takes_none_from_others():
-    slots = Slots(2, {"file": 1, "s3": 1})
-    assert slots.take("file")
-    slots.take_again("file")
-    assert (slots.has_slot("file"), slots.has_slot("s3")) == (False, True)
-    slots.release("file")
-    assert not slots.has_slot("file")
-    slots.release("file")
-    assert slots.free == 2

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from garbagetruck.base.references import Standing
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.records.operations import AcquireLease, NoteRival, PostponeCleanup, RecordPlace
@@ -40,6 +41,13 @@ async def test_i13_cleanup_in_a_blocked_place_is_not_blamed_on_its_handler(api):
     assert "degraded, cleanups are held back (place)" in said
     assert "overdue: in namespace default" in said
     assert ("not_yet" in said, "not yet" in said, "Nobody needs to act" in said) == (False, False, False)
+
+
+async def test_strict_status_fails_for_a_return_that_waits_although_no_cleanup_does(api):
+    declare(api)
+    survey(api, files={Standing.WANTED_BACK: 1})
+    said = await output_of(api, "status --strict", 1)
+    assert ("handler approve app" in said, "held back" in said) == (True, False)
 
 
 async def test_accept_names_a_place_before_it_ends_it(api):

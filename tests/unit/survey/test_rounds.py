@@ -388,7 +388,7 @@ def test_row_that_has_only_a_folder_keeps_its_files(column, value):
     assert leader.left == {OTHER, "videos/17/first.ts"}
 
 
-@pytest.mark.parametrize("change", ["another file", "another declaration", "another cluster"])
+@pytest.mark.parametrize("change", ["another file", "another declaration", "another place", "0.8", "another cluster"])
 def test_copy_is_offered_for_approval_after(change):
     leader = drop(LONG)
     leader.wait("9d")
@@ -398,6 +398,11 @@ def test_copy_is_offered_for_approval_after(change):
         del leader.store.files[LONG]
     else:
         leader.state = {}
+    if change in ("another place", "0.8"):
+        leader.store.record = None
+        mark = leader.store.marks.pop("")
+        leader.store.marks = {"up/": mark} if change == "another place" else {}
+        leader.databases[0].dropped = [] if change == "0.8" else None
     if change == "another cluster":
         leader.store.record = None
         leader.owner = replace(leader.owner, key=b"new")
@@ -428,6 +433,14 @@ def test_short_name_comes_back_by_itself_only_with_a_random_word(path, is_back):
     leader.keys.append(path)
     leader.survey()
     assert (path in leader.left) == is_back
+
+
+def test_what_the_application_has_deleted_itself_is_not_offered():
+    leader = Leader()
+    leader.upload(LONG)
+    leader.store.trash.append(leader.store.files.pop(LONG))
+    leader.wait("1d")
+    assert not leader.report.summary.awaits_approval
 
 
 def test_file_that_goes_while_a_survey_meets_a_lost_record_comes_back_with_an_approval():

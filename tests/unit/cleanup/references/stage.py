@@ -157,11 +157,10 @@ class Stage(Leader):
         return self.references.list_places()[0].problem
 
     def apply(self, operation):
-        """Apply an operator's operation, and tell the references as a node does."""
-        applied = self.driver.write(operation)
-        self.references.on_applied(applied)
-        self.ledger.changed()
-        return applied.outcomes[0]
+        """Apply an operator's operation, and look at the places as a node does several times a second."""
+        (outcome,) = self.ledger.apply(operation)
+        self.references.list_surveyors()
+        return outcome
 
     def orphan(self, file, *later, name=None):
         """Create a file, and lease and release it. `later` has further cleanups."""

@@ -16,7 +16,6 @@ from garbagetruck.cluster.machine.records.operations import (
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from tests.unit.cleanup.fakes import ProbeHandler
 from tests.unit.cleanup.references.stage import (
-    SURVEY_EVERY_MS,
     Bucket,
     RowsHandler,
     declare,
@@ -69,7 +68,7 @@ async def test_new_lease_ends_what_the_last_survey_has_allowed(stage, dropped):
     stage.orphan(dropped, name=str(dropped))
     await stage.clean()
     await stage.survey()
-    await stage.clean(SURVEY_EVERY_MS)
+    await stage.clean()
     assert "undo window is not over" in stage.why_it_waits(dropped)
 
 
