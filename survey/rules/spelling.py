@@ -127,8 +127,9 @@ def list_spellings(name: bytes) -> set[bytes]:
         written |= {unicodedata.normalize(form, text).encode(errors="surrogateescape") for form in _UNICODE_FORMS}
         # An application that talks UTF-8 to a Latin-1 connection reads its names back, but others see them garbled.
         written |= {codecs.charmap_decode(each, "strict", _WINDOWS_1252)[0].encode() for each in written}
-    if not (text := name.decode("latin-1")).isprintable():
-        written.add(json.dumps(text, ensure_ascii=False).encode("latin-1"))  # a line break becomes the letter n
+    for text in [each.decode("latin-1") for each in written]:
+        if not text.isprintable():
+            written.add(json.dumps(text, ensure_ascii=False).encode("latin-1"))  # a line break becomes the letter n
     # A backslash may turn the beginning of a name into an escape, as in `C:\ubad1.jpg`.
     written.add(b"\\" + name.replace(b"/", b"\\"))
     return set(map(squeeze, written))

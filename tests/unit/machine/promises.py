@@ -276,6 +276,8 @@ class Promises:
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
             self.finishing.discard(key)
+        if outcome.state is ResourceState.CLEANED:
+            self._end_holds(key)  # they came after the claim, and so too late
         if outcome.state is ResourceState.CLEANED and key in self.erasures:
             assert asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE), "I20: ended without a deletion"
             assert asked.token > self.erasures.pop(key), "I20: ended by an attempt from before the mark"
@@ -333,8 +335,11 @@ class Promises:
                 (self.finishing if outcome.state is ResourceState.CLAIMED else self.settled).add(key)
             case SettleCleanup(verdict=OperatorVerdict.DISCARD) | ForgetResource():
                 self.settled.add(key)
-                self.holds = {each: until_ms for each, until_ms in self.holds.items() if each[0] != key}
+                self._end_holds(key)
                 self._end(clock_ms, asked, self.model.by_key.get("/".join(key), ()))
+
+    def _end_holds(self, key: tuple[str, str]) -> None:
+        self.holds = {each: until_ms for each, until_ms in self.holds.items() if each[0] != key}
 
     def _end(self, clock_ms: int, asked: Operation, leases: Iterable[Promise]) -> None:
         for each in leases:

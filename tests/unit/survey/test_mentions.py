@@ -9,7 +9,7 @@ from functools import partial
 from urllib.parse import quote, quote_plus
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from garbagetruck.survey.rules import search
@@ -85,6 +85,7 @@ def find(paths, *values):
 
 @settings(max_examples=1_500)
 @given(NAMES, st.sampled_from(list(FORMS)), st.lists(st.sampled_from(list(ESCAPES)), max_size=5))
+@example(list("%0À\r"), "NFD", ["json"])
 def test_any_name_is_found_through_any_stack_of_escapes(letters, form, stack):
     path = f"uploads/{''.join(letters)}.jpg"
     text = f"see /media/{FORMS[form](path)} here"
