@@ -1,6 +1,7 @@
 """The work of `garbagetruck handler sql`: from a configuration file to SQL for the database, without a connection."""
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 import typer
@@ -10,6 +11,7 @@ from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import load_one_handler
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.sql.declarations import read_declarations
 from garbagetruck.cluster.handlers.sql.options import read_sql_options
 from garbagetruck.cluster.handlers.sql.scripts import format_grant, format_removal
 
@@ -31,8 +33,10 @@ def _format_sql(name: str, config: Path, *, remove: bool) -> str:
         raise HandlerSettingsError(name, "kind", f"is {handler.kind}", "name a handler of the kind sql")
     if remove:
         return format_removal(has_statements=bool(handler.options.get("statements")))
-    if not handler.options.get("references"):
+    references = handler.options.get("references")
+    if not references or not isinstance(references, Mapping):
         remedy = f"add a table [handlers.{name}.references.NAME]: see `garbagetruck docs references`"
         raise HandlerSettingsError(name, "references", "declares nothing, so there is no SQL to print", remedy)
+    read_declarations(name, references)  # a script for 0.8 expects a migration, and must not get a grant instead
     address = load_one_handler(config, name, os.environ, ["dsn"]).options_with_secrets()
     return format_grant(name, read_sql_options(name, address).dsn)

@@ -14,7 +14,6 @@ password_file = "/nowhere/password"
 [handlers.app.references.photos]
 place = "s3://media/photos/"
 columns = ["photos.key", "file.key", "api_token.key"]
-pending = { file = "state = 'pending'" }  # as version 0.8 took it
 
 [handlers.s3]
 secret_access_key = { file = "/nowhere/secret" }
@@ -49,8 +48,12 @@ def test_file_of_handlers_and_configurations_give_the_same_sql(print_sql, tmp_pa
     assert print_sql('[cleanup]\nhandlers_file = "more.toml"', "app").stdout == printed.stdout
 
 
-def test_names_of_tables_are_no_secrets(print_sql):
-    assert print_sql(HANDLERS.replace('{ file = "state', '{ api_token = "state'), "app").exit_code == 0
+@pytest.mark.parametrize("option", ['prefix = "photos/"', 'pending = { api_token = "is_draft" }'])
+def test_option_of_the_triggers_is_refused_but_does_not_stop_their_removal(print_sql, option):
+    earlier = HANDLERS.replace("columns =", f"{option}\ncolumns =")
+    printed = print_sql(earlier, "app")
+    assert (printed.exit_code != 0, "is no longer an option" in printed.stderr) == (True, True)
+    assert print_sql(earlier, "app", "--remove").exit_code == 0
 
 
 def test_role_in_the_address_gets_the_rights(print_sql, monkeypatch):
