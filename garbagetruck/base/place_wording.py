@@ -134,7 +134,10 @@ def _describe_going(place: Place, survey: Survey) -> str:
         clauses.append(f"an approval is needed for {excess:,}")
     if survey.waiting.files > excess and not place.blocked_because:
         in_ms = survey.next_going_in_ms or 0
-        clauses.append(f"the next is due in {format_remaining(in_ms)}" if in_ms >= MS_PER_S else "the next is due now")
+        if in_ms >= MS_PER_S:
+            clauses.append(f"the next undo window ends in {format_remaining(in_ms)}")
+        else:
+            clauses.append("an undo window is over")
     return "; ".join(clauses)
 
 

@@ -43,7 +43,7 @@ _FATES = frozendict(
         Standing.UNCONFIRMED: "no survey has seen a row name it, so it stays until a row names a newer file",
         Standing.WAITING: "no row names it, so it is due for deletion {when}, unless a row needs it by then",
         Standing.EXCESS: "no row names it, but more files have lost their rows than `rows_max` allows, so it waits for {approve}",
-        Standing.DUE: "no row names it, and its undo window is over, so it is due for cleanup",
+        Standing.DUE: "no row names it, and its undo window is over, so it is to be deleted",
         Standing.GONE: "it was deleted, and comes back if a row names it while the store has a copy",
         Standing.WANTED_BACK: "it was deleted, and a row in {column} names it again, perhaps by chance; {approve} brings it back",
     }
@@ -169,7 +169,9 @@ async def explain_subject(call: Call, subject: Subject, clock_ms: int) -> resour
         is_surprise = holding.standing in (Standing.EXCESS, Standing.WANTED_BACK)
         message.awaits_approval = is_surprise and not _is_returning(place, holding.standing)
         _add_time_of_going(message, holding, clock_ms, machine.time_of_day(clock_ms))
-    message.description = describe_file(subject, holding, presence, _describe_time_of_going(message))
+    namespace = machine.namespace(place.namespace)
+    when = _describe_time_of_going(message, namespace.cleanup.grace_ms_min if namespace else 0)
+    message.description = describe_file(subject, holding, presence, when)
     return message
 
 
@@ -225,11 +227,12 @@ def _describe_file_beyond_surveys(subject: Subject, holding: Holding) -> str:
     return f"{rows}, as of the last survey; its erasure asks the rows again, and waits for no undo window"
 
 
-def _describe_time_of_going(message: resource_pb2.FileRows) -> str:
+def _describe_time_of_going(message: resource_pb2.FileRows, grace_ms: int) -> str:
+    """Say when the undo window and the grace after it have both passed."""
     if not message.undo_left_ms:
         return "after the next search for mentions"
-    moment = f", at {format_moment(message.undo_until_wall_ms)}" if message.undo_until_wall_ms else ""
-    return f"in about {format_remaining(message.undo_left_ms)}{moment}"
+    moment = f", at {format_moment(message.undo_until_wall_ms + grace_ms)}" if message.undo_until_wall_ms else ""
+    return f"in about {format_remaining(message.undo_left_ms + grace_ms)}{moment}"
 
 
 def describe_wait(place: PlaceFacts) -> str:

@@ -45,7 +45,7 @@ def test_commands_agree_on_what_a_place_has(cluster, site, run):
     assert f"place {site.media}/: surveyed " in said
     assert "a file stays for at least 1d after its last row has gone" in said
     assert "held: 2 files (10 B), 1 of them only by a mention, as in posts.body" in said
-    assert "waiting: 1 file (3 B) that no row needs; the next is due in " in said
+    assert "waiting: 1 file (3 B) that no row needs; the next undo window ends in " in said
     assert "never named: 1 file (5 B) that the cluster leaves alone" in said
     assert "2 files (10 B) 1 file (3 B) 1 file (5 B)" in run("handler list")
     (place,) = run("status -o json")["places"]

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.references import Amount, Holding, PlaceFacts, Standing, Summary
-from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.api.references import rows
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records import ReportResult
@@ -142,6 +142,20 @@ async def test_explain_also_asks_the_store(site, monkeypatch, name, presence, wo
 
     monkeypatch.setattr(rows, "inspect_file", inspect_file)
     assert words in await output_of(site.api, f"resource explain /srv/p/{name}")
+
+
+async def test_time_of_going_includes_the_grace_that_follows_the_undo_window(site):
+    await add_namespace(site, "default", cleanup={"grace_ms_min": 10 * DAY_MS + 5 * HOUR_MS})
+    story = await fields(site.api, "resource explain /srv/p/undo")
+    assert "due for deletion in about 12d" in story["summary"]
+    assert story["rows"][0]["undo_left_ms"] <= 2 * DAY_MS
+
+
+async def test_orphan_in_its_grace_is_not_said_to_be_due(site):
+    await orphan(site, "photo", "srv/p/over")
+    summary = (await fields(site.api, "resource explain photo"))["summary"]
+    assert "its undo window is over" in summary
+    assert "is due" not in summary
 
 
 async def test_a_file_outside_places_is_explained_as_before(site):
