@@ -5,7 +5,7 @@ import itertools
 import os
 import sys
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from itertools import batched
 
 import psutil
@@ -66,43 +66,56 @@ async def retry(groups):
 
 async def costs(*processes):
     """Each one's share of a core during the same seconds, and its memory in MiB."""
-    nodes = [psutil.Process(each.pid) for each in processes]
-    before = [sum(each.cpu_times()[:2]) for each in nodes]
+    watched = [psutil.Process(each.pid) for each in processes]
+    before = [sum(each.cpu_times()[:2]) for each in watched]
     await asyncio.sleep(MEASURED_S)
     return [
         ((sum(each.cpu_times()[:2]) - used_s) / MEASURED_S, each.memory_info().rss / 2**20)
-        for each, used_s in zip(nodes, before, strict=True)
+        for each, used_s in zip(watched, before, strict=True)
     ]
 
 
-@asynccontextmanager
-async def node_with_sessions(folder):
-    """Yields its process, and each connection with its sessions. A stop that waited for streams would time out."""
+@contextmanager
+def started_node(folder):
+    """Yields its process and its address. A stop that waited for streams would time out."""
     planned = lay_out_one_node(folder)
     command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", planned.config, "--bootstrap"]
-    options = [("grpc.use_local_subchannel_pool", 1)]
     with ready_node(command, folder / "log", os.environ | {"GARBAGETRUCK_NODE_DRAIN_TIMEOUT": "10m"}) as process:
-        channels = [aio.insecure_channel(planned.api, options) for _ in range(SESSIONS // SESSIONS_PER_CONNECTION)]
-        ids = []
-        beating = asyncio.create_task(beat(channels[0], ids))
-        try:
-            await open_sessions(channels[0], ids)
-            yield process, list(zip(channels, batched(ids, SESSIONS_PER_CONNECTION), strict=True))
-            assert not beating.done()
-            beating.cancel()
-            process.terminate()
-            await eventually(lambda: process.poll() is not None)
-        finally:
-            beating.cancel()
-            await asyncio.gather(beating, *(each.close() for each in channels), return_exceptions=True)
+        yield process, planned.api
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    """A start blocks the event loop, so both nodes are ready before any session needs a heartbeat."""
+    with started_node(tmp_path / "plain") as plain, started_node(tmp_path / "streams") as streaming:
+        yield plain, streaming
+
+
+@asynccontextmanager
+async def node_with_sessions(process, address):
+    """Yields the process, and each connection with its sessions. Then it stops the node."""
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    channels = [aio.insecure_channel(address, options) for _ in range(SESSIONS // SESSIONS_PER_CONNECTION)]
+    ids = []
+    beating = asyncio.create_task(beat(channels[0], ids))
+    try:
+        await open_sessions(channels[0], ids)
+        yield process, list(zip(channels, batched(ids, SESSIONS_PER_CONNECTION), strict=True))
+        assert not beating.done()
+        beating.cancel()
+        process.terminate()
+        await eventually(lambda: process.poll() is not None)
+    finally:
+        beating.cancel()
+        await asyncio.gather(beating, *(each.close() for each in channels), return_exceptions=True)
 
 
 @pytest.mark.long
-async def test_idle_sessions_are_cheap_and_delay_no_stop(tmp_path):
+async def test_idle_sessions_are_cheap_and_delay_no_stop(nodes):
     """Two nodes run side by side with the same sessions, and only one has their streams."""
     async with (
-        node_with_sessions(tmp_path / "plain") as (plain, _),
-        node_with_sessions(tmp_path / "streams") as (streaming, groups),
+        node_with_sessions(*nodes[0]) as (plain, _),
+        node_with_sessions(*nodes[1]) as (streaming, groups),
     ):
         streams = [each for group in groups for each in await attach(*group)]
         retrying = asyncio.create_task(retry(groups[STREAMS_MAX // SESSIONS_PER_CONNECTION :]))
