@@ -37,10 +37,9 @@ Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 
 TIMEOUT_S_DEFAULT = 30.0
 TIMEOUT_S_MAX = 365 * 86_400.0
-SEARCH_S_MAX = 4.0
-"""Before a node marks a thing, it may search the store and its trash. An attempt gets this much more time for that."""
-SEARCH_SHARE_MAX = 0.25
-"""The largest share of a call's time that is added for the search, so that there is time left for other nodes."""
+SEARCH_SHARE = 0.25
+"""Before a node marks a thing, it may search the store and its trash, and read the rows of a place. Each attempt gets
+this share of the call's time for that, so that there is time left for other nodes."""
 POLL_S_MAX = 2.0
 """How long one request asks a node to wait for the end of an erasure."""
 ANSWER_S_MAX = 2.0
@@ -152,7 +151,7 @@ class Erasing:
         request = self._caller.build_request(
             EraseRequest, thing=thing, reason=reason, actor=user_at_host(), dry_run=dry_run
         )
-        search_s = min(SEARCH_S_MAX, deadline.left_s * SEARCH_SHARE_MAX)
+        search_s = deadline.left_s * SEARCH_SHARE
         return await self._send(lambda stubs: stubs.erasure.Erase, request, request_id, deadline, search_s)
 
     async def cancel(

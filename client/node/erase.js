@@ -15,9 +15,11 @@ const { renamedTo, textOf } = require("./temporary");
 const TIMEOUT_MS_DEFAULT = 30_000;
 /** The least time that a call gets for its answer, also at the end of the timeout. */
 const ANSWER_MS_MIN = 500;
-/** Before a node marks a thing, it may search the store and its trash. An attempt gets this much more time for that. */
-const SEARCH_MS_MAX = 4000;
-const SEARCH_SHARE_MAX = 0.25;
+/**
+ * Before a node marks a thing, it may search the store and its trash, and read the rows of a place. Each attempt gets
+ * this share of the call's time for that.
+ */
+const SEARCH_SHARE = 0.25;
 const POLL_MS_MAX = 2000;
 /** The least time between two polls, because a node may answer at once. */
 const POLL_MS_MIN = 50;
@@ -151,7 +153,7 @@ async function send(thread, method, request, { deadline, waitMs }) {
  */
 async function mark(thread, request, deadline) {
   const leftMs = Math.max(0, deadline - performance.now());
-  const waitMs = Math.min(SEARCH_MS_MAX, leftMs * SEARCH_SHARE_MAX);
+  const waitMs = leftMs * SEARCH_SHARE;
   return send(thread, "Erase", request, { deadline, waitMs });
 }
 

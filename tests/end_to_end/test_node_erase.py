@@ -81,6 +81,20 @@ async def test_i20_wait_outlasts_an_outage_without_a_second_mark(ask, scripted):
     assert [(each.resource, each.id) for each in scripted.requests("GetErasure")] == [("upload", 9)] * 4
 
 
+async def test_longer_timeout_gives_each_node_longer_to_read_the_rows(run):
+    allowed_s = []
+
+    async def note_deadline(_request, context):
+        allowed_s.append(context.time_remaining())
+        return marked("ERASED")
+
+    async with nodes(2) as both:
+        for each in both:
+            each.answer("Erase", note_deadline)
+        await asyncio.to_thread(run, ERASE, ",".join(each.address for each in both), timeoutMs=3_600_000)
+    assert allowed_s == [pytest.approx(900, rel=0.1)]
+
+
 async def test_timeout_names_the_obstacles_and_says_that_the_erasure_stands(ask, scripted):
     obstacles = [{"kind": "hold", "description": "held by law"}]
     scripted.answer("Erase", marked(obstacles=obstacles))

@@ -14,7 +14,7 @@ from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client import errors, shared
 from garbagetruck.v1 import erasure_pb2 as pb
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import hang, refusal, truck_of, unavailable, unavailable_for_long
+from tests.unit.client.fake_cluster import hang, nodes, refusal, truck_of, unavailable, unavailable_for_long
 
 HOLD = {"kind": "hold", "description": "ann holds it: audit"}
 
@@ -225,3 +225,17 @@ async def test_a_slow_search_gets_its_time_after_a_node_that_hangs(three, monkey
     async with truck_of(three, time.monotonic_ns) as truck:
         assert (await truck.erase("a", reason="why", timeout=4)).state == "erased"
     assert three[0].requests("Erase")
+
+
+async def test_a_longer_timeout_gives_each_node_longer_to_read_the_rows():
+    """The fixture `three` would hide the deadline from its nodes."""
+    allowed_s = []
+
+    async def note_deadline(_request, context):
+        allowed_s.append(context.time_remaining())
+        return marked("ERASED")
+
+    async with nodes(3) as three, truck_of(three, time.monotonic_ns) as truck:
+        three[0].answer("Erase", note_deadline)
+        await truck.erase("a", reason="why", timeout="1h")
+    assert allowed_s == [pytest.approx(900, rel=0.1)]
