@@ -134,14 +134,20 @@ class Site:
 
 
 class SurveyCounter:
-    """Counts the surveys that it sees end, by the fall of their age. It misses those between two looks."""
+    """Counts the surveys that it sees end, by the fall of their age. It misses those between two looks.
+
+    The age also falls if another node answers, whose clock is a little behind. So the duration must differ, too.
+    """
 
     def __init__(self):
         self.count = 0
-        self._age_ms = None
+        self.looks = 0
+        self._last = None
 
     def note(self, place):
-        if place.survey is not None:
-            self.count += self._age_ms is not None and place.survey.age_ms < self._age_ms
-            self._age_ms = place.survey.age_ms
+        self.looks += 1
+        survey = place.survey
+        if survey and self._last:
+            self.count += survey.age_ms < self._last.age_ms and survey.took_ms != self._last.took_ms
+        self._last = survey or self._last
         return self.count

@@ -38,6 +38,9 @@ class Watch:
             await self._looked.wait_for(condition)
 
     async def until_surveyed(self):
+        """Wait for a survey that begins after this call. The look that is under way may have an older answer."""
+        looks = self._surveys.looks + 2
+        await self.until(lambda: self._surveys.looks >= looks)
         wanted = self.surveys + 2
         await self.until(lambda: self.surveys >= wanted)
 
