@@ -3,6 +3,7 @@
 import random
 import time
 from itertools import islice
+from statistics import fmean
 
 import pytest
 from msgspec.structs import replace
@@ -53,6 +54,18 @@ def in_batches(log, operations):
     return outcomes
 
 
+def compare_sizes(measure_steps):
+    """Return how many times longer each step takes with `MANY` than with `FEW`.
+
+    The two sizes take turns, and run equally long, so that a busy machine slows both alike.
+    """
+    rounds = []
+    for _ in range(3):
+        few = zip(*(measure_steps(FEW) for _ in range(MANY // FEW)), strict=True)
+        rounds.append([slow / fmean(fast) for fast, slow in zip(few, measure_steps(MANY), strict=True)])
+    return [min(each) for each in zip(*rounds, strict=True)]
+
+
 def measure(ending, count):
     """Return the processor time for acquiring so many leases on one resource, and for ending them."""
     log = MachineDriver().begin()
@@ -80,9 +93,7 @@ def measure(ending, count):
 @pytest.mark.long
 @pytest.mark.parametrize("ending", ["release", "expiry", "session close", "session expiry"])
 def test_ten_times_the_leases_take_about_ten_times_as_long(ending):
-    few, many = ([min(each) for each in zip(*(measure(ending, n) for _ in range(3)), strict=True)] for n in (FEW, MANY))
-    slowdowns = [slow / fast for fast, slow in zip(few, many, strict=True)]
-    assert max(slowdowns) < SLOWDOWN_MAX, slowdowns
+    assert max(compare_sizes(lambda count: measure(ending, count))) < SLOWDOWN_MAX
 
 
 def measure_naming_the_generation(count, *, have_expired):
@@ -106,7 +117,5 @@ def measure_naming_the_generation(count, *, have_expired):
 @pytest.mark.long
 @pytest.mark.parametrize("have_expired", [False, True])
 def test_ten_times_the_comebacks_take_about_ten_times_as_long(have_expired):
-    few, many = (
-        min(measure_naming_the_generation(count, have_expired=have_expired) for _ in range(3)) for count in (FEW, MANY)
-    )
-    assert many / few < SLOWDOWN_MAX
+    (slowdown,) = compare_sizes(lambda count: [measure_naming_the_generation(count, have_expired=have_expired)])
+    assert slowdown < SLOWDOWN_MAX
