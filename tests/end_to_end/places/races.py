@@ -13,6 +13,7 @@ from tests.end_to_end.places.site import DELETE, GRACE_S, INSERT, SLOW_S
 from tests.support.references import APPLICATION
 
 UNDO_WINDOW_S = 4
+LATEST_ROW_S = 45
 CONNECTION_ERRORS = (
     OSError,
     asyncpg.InterfaceError,
@@ -95,6 +96,9 @@ class Race:
         self._write(b"a photo")
         await _insist(lambda: self._truck.release(lease))
         await asyncio.sleep(self._chance.uniform(0, 4 * UNDO_WINDOW_S))
+        if self._chance.random() < 0.2:  # on a slow machine, the deletion takes longer than any such pause
+            with suppress(TimeoutError):  # the newest uploads stay, because no later one has a row
+                await asyncio.wait_for(self._watch.until(lambda: not self._path.exists()), LATEST_ROW_S)
         await self._rows.insert(self.name)
         return "an upload's row came in time" if self._path.exists() else "an upload's row came too late"
 
