@@ -38,8 +38,10 @@ Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 TIMEOUT_S_DEFAULT = 30.0
 TIMEOUT_S_MAX = 365 * 86_400.0
 SEARCH_SHARE = 0.25
-"""Before a node marks a thing, it may search the store and its trash, and read the rows of a place. Each attempt gets
-this share of the call's time for that, so that there is time left for other nodes."""
+"""The share of a call's time that each attempt gets in addition, which leaves time for other nodes.
+
+Before a node marks a thing, it may search the store and its trash, and read the rows of a place.
+"""
 POLL_S_MAX = 2.0
 """How long one request asks a node to wait for the end of an erasure."""
 ANSWER_S_MAX = 2.0
