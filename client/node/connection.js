@@ -24,6 +24,7 @@ const { closeSilentSocketsTo } = require("./silent_sockets");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
+const DEADLINE_MS_MAX = 2 ** 31 - 1; // grpc-js has no timer for a later deadline, and throws on a far later one
 const LAST_ATTEMPT_MS_MIN = 100; // a later retry would only make a known outcome unknown
 const RETRY_DELAY_MS_MIN = 50;
 const RETRY_DELAY_MS_MAX = 1000;
@@ -211,7 +212,7 @@ class Endpoint {
 
   send(path, bytes, metadata, until, signal) {
     const { client } = this;
-    const options = { deadline: Date.now() + until - performance.now() };
+    const options = { deadline: Date.now() + Math.min(until - performance.now(), DEADLINE_MS_MAX) };
     return new Promise((resolve) => {
       const cancel = () => call.cancel();
       const call = client.makeUnaryRequest(path, same, same, bytes, metadata, options, (failure, response) => {

@@ -95,6 +95,12 @@ async def test_longer_timeout_gives_each_node_longer_to_read_the_rows(run):
     assert allowed_s == [pytest.approx(900, rel=0.1)]
 
 
+async def test_timeout_may_be_longer_than_a_deadline_of_grpc(ask, scripted):
+    scripted.answer("GetErasure", polled("ERASED"))
+    (said,) = await ask(timeoutMs=2**53 - 1)
+    assert said["state"] == "erased"
+
+
 async def test_timeout_names_the_obstacles_and_says_that_the_erasure_stands(ask, scripted):
     obstacles = [{"kind": "hold", "description": "held by law"}]
     scripted.answer("Erase", marked(obstacles=obstacles))
