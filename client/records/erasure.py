@@ -42,6 +42,8 @@ class ErasureTarget:
     """True if it is a folder or a prefix, which is erased with everything in it."""
     mention: str = ""
     """What else refers to it in the database of its place, as a clause for people. That does not stop the erasure."""
+    kept_by: str = ""
+    """Who has kept it, as a clause for people, if that was a query or a worker. Only a dry run sets this."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -167,6 +167,7 @@ class ErasureTarget(_message.Message):
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     IS_FOLDER_FIELD_NUMBER: _builtins.int
     MENTION_FIELD_NUMBER: _builtins.int
+    KEPT_BY_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """In the handler's canonical form."""
     location: _builtins.str
@@ -187,6 +188,8 @@ class ErasureTarget(_message.Message):
     """What else the last survey of its place has found to refer to it, as a clause for people. That does not stop the
     erasure. Every answer of Erase sets it, also without a dry run.
     """
+    kept_by: _builtins.str
+    """Who has kept it, as a clause for people, if that was no program but a query or a worker. Only a dry run sets it."""
     def __init__(
         self,
         *,
@@ -199,10 +202,11 @@ class ErasureTarget(_message.Message):
         is_partial: _builtins.bool = ...,
         is_folder: _builtins.bool = ...,
         mention: _builtins.str = ...,
+        kept_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_folder", b"is_folder", "is_kept", b"is_kept", "is_partial", b"is_partial", "location", b"location", "mention", b"mention", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_folder", b"is_folder", "is_kept", b"is_kept", "is_partial", b"is_partial", "kept_by", b"kept_by", "location", b"location", "mention", b"mention", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exists: _TypeAlias = _typing.Literal["exists"]  # noqa: Y015
     _WhichOneofArgType__exists: _TypeAlias = _typing.Literal["_exists", b"_exists"]  # noqa: Y015
