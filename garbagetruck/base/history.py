@@ -11,7 +11,13 @@ from garbagetruck.base.printing import format_bytes
 
 MAY_HAVE_REMOVED = ("deleted", "unreported")
 """The cleanup outcomes that may have removed data. For these, a missing size means "unknown" instead of zero."""
-CAUSES_OF_ROWS = {"referenced": "referenced by rows", "dropped": "needed by no row"}
+CAUSES_OF_ROWS = {"referenced": "left to rows", "dropped": "needed by no row"}
+SPARED = "spared"
+"""What people read for the outcome `kept` with the cause `referenced`, which makes nothing permanent."""
+SPARED_MEANS = (
+    "A spared file was left in its place at that time, or brought back to it. It is not permanent, and may have been"
+    " deleted since."
+)
 LIMITED_BY_GRANT = "Resources that your grant does not cover were left out."
 
 
@@ -49,6 +55,18 @@ def format_removed_size(outcome: str, removed_bytes: int | None, *, is_trashed: 
     if removed_bytes is None:
         return "unknown" if outcome in MAY_HAVE_REMOVED else ""
     return format_bytes(removed_bytes) + (" to the trash" if is_trashed else "")
+
+
+def name_outcome(outcome: str, cause: str) -> str:
+    """Return the word that people read for a row's outcome."""
+    return SPARED if (outcome, cause) == ("kept", "referenced") else outcome
+
+
+def format_reason(cause: str, reason: str | None) -> str:
+    """Return a row's reason. What a survey has found is stored in the present tense, but may not be true any more."""
+    if reason and cause in CAUSES_OF_ROWS:
+        return f"at that time: {reason}"
+    return reason or ""
 
 
 def format_cause(cause: str, actor: str | None) -> str:
