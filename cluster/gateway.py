@@ -217,6 +217,17 @@ class CleanupResolver(Protocol):
         del handler, parameters, namespace
         return None
 
+    async def list_traces(
+        self, handler: str, parameters: Mapping[str, str], namespace: str, limit: int
+    ) -> Mapping[str, Traces] | None:
+        """Return the traces of each file, link or object below a folder or prefix, or None if the handler cannot list.
+
+        The keys are relative paths, at most `limit + 1` of them. They are as the store has them, so the handler may
+        refuse some as targets. Raises `StoreUnavailable` rather than leave one out. The caller sets a timeout.
+        """
+        del handler, parameters, namespace, limit
+        return None
+
 
 class WorkerRefused(Exception):
     """The leader rejects a worker's request.

@@ -11,7 +11,9 @@ from typing import Self, override
 
 from msgspec.structs import replace
 
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.cleanup.references.plans import Plan
+from garbagetruck.cluster.handlers.erasing import Sighting
 from garbagetruck.survey.places.interface import Copy
 from garbagetruck.survey.rules.columns import SEPARATOR
 from garbagetruck.survey.rules.files import File
@@ -39,6 +41,15 @@ class Objects:
         self.copies.pop(target, None)
         if (file := self.present.pop(target, None)) and keeps_copy:
             self.copies[target] = file
+
+    def find_traces(self, target: str) -> Traces:
+        return Traces(exists=target in self.present, versions=int(target in self.copies))
+
+    def list_below(self, prefix: str) -> Iterator[Sighting]:
+        """Yield the objects below the target of a prefix, which has no final slash."""
+        for target in self.present | self.copies:
+            if target.startswith(f"{prefix}/"):
+                yield target.removeprefix(f"{prefix}/"), self.find_traces(target)
 
     def bring_back(self, target: str) -> bool:
         if target in self.present or target not in self.copies:

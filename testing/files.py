@@ -6,7 +6,7 @@ It accepts the same paths as the real handler, but has no trash and no fencing.
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, override
@@ -14,11 +14,12 @@ from typing import ClassVar, override
 from garbagetruck.base.files import path_exists, path_is_file, path_is_folder, path_is_link
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
+from garbagetruck.cluster.handlers.erasing import Sighting, TraceListing
 from garbagetruck.cluster.handlers.file import FileOptions
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, read_options
-from garbagetruck.survey.places.interface import PlaceStore
+from garbagetruck.survey.places.interface import PlaceStore, is_internal_file
 from garbagetruck.testing.stores import PlainFolder, observe_file
 
 
@@ -84,6 +85,12 @@ class PlainFiles(Handler):
         place = self._locate_file(parameters)
         return find_traces_at(self._folders[place.root.name] / place.path)
 
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:  # noqa: ARG002
+        place = self._locate_file(parameters)
+        listing = TraceListing(limit)
+        listing.extend(list_files_below(self._folders[place.root.name] / place.path))
+        return listing.traces
+
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         place = self._locate_file(call.parameters)
@@ -100,6 +107,22 @@ def find_traces_at(path: Path) -> Traces:
     exists = os.path.lexists(path)
     is_link = exists and os.path.realpath(path) != str(path)
     return Traces(exists=exists, is_folder=path_is_folder(path) and not is_link, is_link=is_link)
+
+
+def list_files_below(folder: Path) -> Iterator[Sighting]:
+    """Yield the files and links below a folder in a root. Raise `ObservationError` rather than leave one out."""
+
+    def refuse(error: OSError) -> None:
+        if not isinstance(error, (FileNotFoundError, NotADirectoryError)):
+            raise ObservationError(f"{folder} cannot be listed: {error}", of_target=True)
+
+    if find_traces_at(folder).is_link:
+        raise ObservationError(f"{folder} is a symbolic link or leads through one; name its real path", of_target=True)
+    for parent, _, names in folder.walk(on_error=refuse):
+        for name in names:
+            path = (parent / name).relative_to(folder).as_posix()
+            if not is_internal_file(path):
+                yield path, find_traces_at(parent / name)
 
 
 def delete_file_or_folder(path: Path, *, directories: bool) -> int:

@@ -17,7 +17,7 @@ from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.handlers.erasing import TraceFinder
+from garbagetruck.cluster.handlers.erasing import TraceFinder, TraceListing
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     NOT_OBSERVED,
@@ -114,7 +114,12 @@ class Buckets(StoreStub):
         self._objects = Objects()
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
-        return Traces()
+        return self._objects.find_traces(self.canonical_target(parameters))
+
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:  # noqa: ARG002
+        listing = TraceListing(limit)
+        listing.extend(self._objects.list_below(self.canonical_target(parameters)))
+        return listing.traces
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:

@@ -14,10 +14,11 @@ from typing import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
+from garbagetruck.cluster.handlers.erasing import TraceListing
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.references import PlaceCall
 from garbagetruck.survey.places.interface import PlaceStore
-from garbagetruck.testing.files import delete_file_or_folder, find_traces_at
+from garbagetruck.testing.files import delete_file_or_folder, find_traces_at, list_files_below
 from garbagetruck.testing.handlers import StoreStub
 from garbagetruck.testing.stores import PlainFolder, observe_file
 
@@ -71,7 +72,19 @@ class Folders(StoreStub):
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
         root = self._find_containing_root(parameters)
-        return Traces() if root is None else find_traces_at(root / parameters["path"])
+        if root is None:
+            return Traces()
+        path = root / parameters["path"]
+        return replace(find_traces_at(path), trash_copies=int(path in self._copies))
+
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:  # noqa: ARG002
+        listing = TraceListing(limit)
+        if (root := self._find_containing_root(parameters)) is not None:
+            folder = root / parameters["path"]
+            listing.extend(list_files_below(folder))
+            trashed = (each.relative_to(folder).as_posix() for each in self._copies if folder in each.parents)
+            listing.extend((path, Traces(trash_copies=1)) for path in trashed)
+        return listing.traces
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

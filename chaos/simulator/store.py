@@ -14,6 +14,8 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.world import Process, World
+from garbagetruck.cluster.handlers.buckets import sight_key
+from garbagetruck.cluster.handlers.erasing import TraceListing
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -189,6 +191,18 @@ class StoreHandler(Handler):
         old = found & self._store.old_versions
         is_folder = "prefix" in parameters or any(each != key for each, _ in found)
         return Traces(exists=found != old, is_folder=is_folder, versions=len(old))
+
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:
+        """List the store as a `TraceFinder` does."""
+        del namespace
+        folder = parameters["path"]
+        if not self._network.can_reach(self._process.name, STORE):
+            raise ObservationError("the store did not answer")
+        listing = TraceListing(limit)
+        for key, version in sorted(self._store.find_versions([folder])):
+            if key != folder:
+                listing.extend(sight_key(f"{folder}/", key, is_current=(key, version) not in self._store.old_versions))
+        return listing.traces
 
     def _select_store(self) -> ObjectStore:
         """Return the store that the next request is sent to."""

@@ -15,7 +15,7 @@ This module does not deal with how a handler deletes its targets.
 import asyncio
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
@@ -192,9 +192,25 @@ class RegistryResolver(CleanupResolver):
         finder = self._registry.find_trace_finder(handler)
         if finder is None:
             return None
+        with self._searching(handler):
+            return await finder.find_traces(parameters, namespace)
+
+    @override
+    async def list_traces(
+        self, handler: str, parameters: Mapping[str, str], namespace: str, limit: int
+    ) -> Mapping[str, Traces] | None:
+        finder = self._registry.find_trace_finder(handler)
+        if finder is None:
+            return None
+        with self._searching(handler):
+            return await finder.list_traces(parameters, namespace, limit)
+
+    @contextmanager
+    def _searching(self, handler: str) -> Iterator[None]:
+        """Raise `StoreUnavailable` if the handler is disabled, or if its search in the block fails."""
         self._require_enabled(handler)
         try:
-            return await finder.find_traces(parameters, namespace)
+            yield
         except (ObservationError, InvalidParametersError, WrongStore) as error:
             raise StoreUnavailable(str(error)) from error
 

@@ -327,6 +327,13 @@ class Retirable(_Wrapper, GroupHandler):
         with self._use_current_handler() as handler:
             return await handler.find_traces(parameters, namespace) if isinstance(handler, TraceFinder) else None
 
+    async def list_traces(
+        self, parameters: Mapping[str, str], namespace: str, limit: int
+    ) -> Mapping[str, Traces] | None:
+        """List the store as a `TraceFinder` does, or return None if the handler is not one."""
+        with self._use_current_handler() as handler:
+            return await handler.list_traces(parameters, namespace, limit) if isinstance(handler, TraceFinder) else None
+
     @contextlib.contextmanager
     def _use_current_handler(self) -> Iterator[Handler]:
         """Provide the handler for one call.

@@ -9,12 +9,14 @@ Invariants:
 This module performs no I/O.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from garbagetruck.base.object_stores import ObjectStore
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX
+from garbagetruck.cluster.handlers.erasing import Sighting
 from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
@@ -52,6 +54,13 @@ class Location:
     def contains_key(self, key: str) -> bool:
         """Return True if `key` equals this object's key, or starts with this prefix."""
         return key.startswith(self.key) if self.is_prefix else key == self.key
+
+
+def sight_key(prefix: str, key: str, *, is_current: bool) -> Iterator[Sighting]:
+    """Yield what one entry in the listing of `prefix` shows, unless it is one of our own objects."""
+    path = key.removeprefix(prefix)
+    if not any(each.startswith(RESERVED_PREFIX) for each in path.split("/")):
+        yield path, Traces(exists=True) if is_current else Traces(versions=1)
 
 
 def wait_for_undo(problem: str) -> CleanupResult:

@@ -27,3 +27,13 @@ class Traces:
     @property
     def are_found(self) -> bool:
         return self.exists or self.trash_copies > 0 or self.versions > 0
+
+    def plus(self, other: Traces) -> Traces:
+        """Return the traces of one file, of which `other` tells more."""
+        return Traces(
+            exists=self.exists or other.exists,
+            is_link=self.is_link or other.is_link,
+            trash_copies=self.trash_copies + other.trash_copies,
+            foreign_copies=self.foreign_copies + other.foreign_copies,
+            versions=self.versions + other.versions,
+        )

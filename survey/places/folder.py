@@ -116,6 +116,12 @@ class FolderPlace:
         """Return a new descriptor of the place's own folder."""
         return _open_folder(self.real)
 
+    def see_reserved(self, descriptor: int, start: str, name: str) -> None:
+        """Take note of one of our own names, which the walk leaves out. It is in the open folder at `start`."""
+        del descriptor
+        if start and name == MARK:
+            self.marked.append(start)
+
     def _walk_folder(self, parent: int, way: str, folder: _Folder, depth: int) -> Iterator[File | Skipped]:
         try:
             descriptor = _open_below(parent, way)
@@ -134,7 +140,7 @@ class FolderPlace:
             for entry in entries:
                 name = entry.name
                 if name.startswith(RESERVED_PREFIX):
-                    self.marked += [start] if start and name == MARK else []
+                    self.see_reserved(descriptor, start, name)
                     continue
                 path = start + name
                 try:

@@ -12,7 +12,7 @@ Its code runs on the connection's event loop.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.base.traces import Traces
@@ -23,11 +23,13 @@ from garbagetruck.cluster.handlers.azure.deletions import Deletions
 from garbagetruck.cluster.handlers.azure.errors import AzureError
 from garbagetruck.cluster.handlers.azure.looks import BLOBS, ENTRIES_MAX, EVERYTHING, FEW_ENTRIES, Looks
 from garbagetruck.cluster.handlers.azure.removal import RESERVE_SHARE, Removal
-from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW, OBJECTS_REMAIN, Location
+from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW, OBJECTS_REMAIN, Location, sight_key
+from garbagetruck.cluster.handlers.erasing import TraceListing
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.observations import Observation
 lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
+PAGE_MAX = 1_000
 REMAINS_S_MAX = 2.0
 """How long a finished cleanup looks for what it has left behind."""
 
@@ -41,6 +43,7 @@ class Cleaner:
     """Does the work of one `azure` handler."""
 
     def __init__(self, connection: Connection) -> None:
+        self._connection = connection
         self._looks = Looks(connection)
         self._deletions = Deletions(connection)
 
@@ -70,6 +73,19 @@ class Cleaner:
             versions=len(copies.entries) - len(blobs),
             is_partial=not copies.is_complete,
         )
+
+    async def list_traces(self, prefix: Location, limit: int) -> dict[str, Traces]:
+        """Return what Azure has of each key below a prefix: see `TraceFinder`."""
+        await self._looks.require_flat_namespace(prefix.bucket)
+        listing = TraceListing(limit)
+        async with aclosing(self._connection.list_pages(prefix.bucket, prefix.key, EVERYTHING, PAGE_MAX)) as pages:
+            async for page, _ in pages:
+                for each in page:
+                    is_current = each.kind is Kind.BLOB and not each.is_soft_deleted
+                    listing.extend(sight_key(prefix.key, each.key, is_current=is_current))
+                if listing.is_full:
+                    break
+        return listing.traces
 
     async def clean(self, location: Location, call: CleanupCall) -> CleanupResult:
         """Delete what was observed before the claim, and report what became of the target."""

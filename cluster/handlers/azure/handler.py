@@ -179,10 +179,19 @@ class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
         """Return what an erasure of this target would find: see `TraceFinder`."""
         del namespace  # a container has no trash, and its blobs do not tell their namespace
         location = parse_location(parameters, self._containers)
+        return await self._search(lambda: self._cleaner.find_traces(location))
+
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:
+        """Return what the container has below a prefix: see `TraceFinder`."""
+        del namespace
+        location = parse_location(parameters, self._containers)
+        return await self._search(lambda: self._cleaner.list_traces(location, limit))
+
+    async def _search[ResultT](self, search: Callable[[], Awaitable[ResultT]]) -> ResultT:
         if self._thread is None:
             raise ObservationError("the handler has not started")
         try:
-            return await self._run(partial(self._cleaner.find_traces, location))
+            return await self._run(search)
         except AzureError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 

@@ -71,7 +71,7 @@ class CopyCount:
 
 def count_copies(root: int, owner: int | None, contents: TrashContents, place: Place, namespace: str) -> CopyCount:
     """Count the copies of `place` in the open folder `root` and its trash, and change nothing."""
-    count = CopyCount(doubt=_explain_gaps(contents, place))
+    count = CopyCount(doubt=explain_gaps(contents, place))
     names = contents.find_related(place.path)
     if len(names) > COUNTED_MAX:
         count.doubt = f"the trash has more than {COUNTED_MAX} entries in or around this path"
@@ -79,8 +79,8 @@ def count_copies(root: int, owner: int | None, contents: TrashContents, place: P
         try:
             with open_trash(root, owner=owner) as trash, trash.shard(name) as shard:
                 note = _read_note_of_copy(shard, name, place)
-                if note is None and _has_lost_note(shard, name):
-                    count.doubt = _explain_pathless_entry(place, name)
+                if note is None and has_lost_note(shard, name):
+                    count.doubt = explain_pathless_entry(place, name)
         except FileNotFoundError:
             continue
         except OSError as error:
@@ -140,7 +140,7 @@ class CopyPurge:
     def begin_round(self, contents: TrashContents, _hop: HopState) -> None:
         self._names = contents.find_related(self._place.path)
         self._are_remnants_due = True
-        self.obstacle = _explain_gaps(contents, self._place)
+        self.obstacle = explain_gaps(contents, self._place)
         self.needs_another_round = False
 
     def advance(self, hop: HopState) -> None:
@@ -202,8 +202,8 @@ class CopyPurge:
             note = shard.read_note(key)
             if shard.lstat(name) is None:
                 self.needs_another_round = True
-            elif note is None and _has_lost_note(shard, name):
-                self.obstacle = _explain_pathless_entry(self._place, name)
+            elif note is None and has_lost_note(shard, name):
+                self.obstacle = explain_pathless_entry(self._place, name)
             if note is None:
                 return True
             if note.namespace != self._call.namespace:
@@ -217,14 +217,14 @@ class CopyPurge:
 
     def _purge_whole_entry(self, shard: Shard, key: str, note: Note) -> None:
         with shard.locked():
-            entry = _find_entry(shard, key, note)
+            entry = find_entry(shard, key, note)
         self._require_claim()
         if entry is not None:
             self.is_untouched = False
             self.has_removed |= shard.purge(entry, self._may_continue, self._record_removal)
         with shard.locked():
             self._require_claim()
-            if _find_entry(shard, key, note) is None:
+            if find_entry(shard, key, note) is None:
                 shard.remove_unused_metadata(key, restored_too=True)
             else:  # Another process has begun to purge it, and has renamed it.
                 self.needs_another_round = True
@@ -233,8 +233,8 @@ class CopyPurge:
         """Remove the path from a trashed folder. Return False if it is a folder that has only been emptied so far."""
         with contextlib.ExitStack() as opened:
             with shard.locked():
-                entry = _find_entry(shard, key, note)
-                spots = [] if entry is None else _find_spots_in_entry(opened, shard, entry, note, self._place)
+                entry = find_entry(shard, key, note)
+                spots = [] if entry is None else find_spots_in_entry(opened, shard, entry, note, self._place)
                 full = [each for each in spots if not self._remove_unless_full(each)]
             # This may take long, and the lock would delay the cleanups that move files into this shard.
             for each in full:
@@ -289,13 +289,13 @@ def _is_at_or_below(path: str, folder: str) -> bool:
     return path == folder or _is_below(path, folder)
 
 
-def _find_entry(shard: Shard, key: str, note: Note) -> str | None:
+def find_entry(shard: Shard, key: str, note: Note) -> str | None:
     """Return the name that a note's entry has now, or None if it has left the trash."""
     names = (trash_entry_name(key, note), f"{key}.{PURGING}")  # A purge renames it from the first to the second.
     return next((each for each in names if shard.lstat(each) is not None), None)
 
 
-def _has_lost_note(shard: Shard, name: str) -> bool:
+def has_lost_note(shard: Shard, name: str) -> bool:
     """Return True if `name` is an entry without a readable note. The index may remember the path that it had."""
     key = name.partition(".")[0]
     return not is_note_name(name) and shard.read_note(key) is None and shard.lstat(name) is not None
@@ -305,23 +305,22 @@ def _read_note_of_copy(shard: Shard, name: str, place: Place) -> Note | None:
     """Return the note of the entry `name` if that entry is, or contains, a copy of `place`."""
     key = name.partition(".")[0]
     note = shard.read_note(key)
-    if note is None or (entry := _find_entry(shard, key, note)) is None:
+    if note is None or (entry := find_entry(shard, key, note)) is None:
         return None
     if _is_at_or_below(note.path, place.path):
         return note
     if not _is_below(place.path, note.path):
         return None
     with contextlib.ExitStack() as opened:
-        spots = _find_spots_in_entry(opened, shard, entry, note, place)
+        spots = find_spots_in_entry(opened, shard, entry, note, place)
         return note if any(map(_exists, spots)) else None
 
 
-def _find_spots_in_entry(
-    opened: contextlib.ExitStack, shard: Shard, entry: str, note: Note, place: Place
-) -> list[Spot]:
+def find_spots_in_entry(opened: contextlib.ExitStack, shard: Shard, entry: str, note: Note, place: Place) -> list[Spot]:
     """Return where a trashed folder may have a copy of `place`."""
     depth = note.path.count("/") + 1
-    return find_spots(opened, shard.descriptor, [entry.encode(), *place.parents[depth:], place.name])
+    inner = [*place.parents, place.name][depth:]
+    return find_spots(opened, shard.descriptor, [entry.encode(), *inner])
 
 
 def _exists(spot: Spot) -> bool:
@@ -357,18 +356,18 @@ def _made_writable(folder: int) -> Iterator[None]:
 # -- Why a copy may be left --------------------------------------------------------------------------------------------
 
 
-def _explain_gaps(contents: TrashContents, place: Place) -> str:
+def explain_gaps(contents: TrashContents, place: Place) -> str:
     """Return why a search may have missed a copy, or "" if it has seen everything."""
     if (error := contents.error) is not None:
         remedy = "" if isinstance(error, UntrustedTrashError) else "; let the user who cleans there read all of it"
         return f"{place.root.real}/{TRASH} may have a copy, and cannot be searched: {error.strerror}{remedy}"
     for name in contents.list_pathless():
         if os.path.lexists(trash_entry_path(place.root.real, name)):
-            return _explain_pathless_entry(place, name)
+            return explain_pathless_entry(place, name)
     return ""
 
 
-def _explain_pathless_entry(place: Place, name: str) -> str:
+def explain_pathless_entry(place: Place, name: str) -> str:
     return (
         f"{trash_entry_path(place.root.real, name)} may be a copy, because the note with its path is damaged; "
         "look at it, and delete it or move it out of the trash"

@@ -43,6 +43,7 @@ from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, Lock
 from garbagetruck.cluster.handlers.file.floor import is_too_full_for_trash
 from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.links import OwnChanges
+from garbagetruck.cluster.handlers.file.listing import list_traces
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, MayPurge, Purger
@@ -51,7 +52,7 @@ from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specif
 from garbagetruck.cluster.handlers.file.retention import Retention, read_retention
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
-from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
+from garbagetruck.cluster.handlers.file.trash_index import RunInRoot, TrashIndex
 from garbagetruck.cluster.handlers.file.undo import bring_back
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
@@ -361,13 +362,23 @@ class FileHandler(GroupHandler, InspectingHandler):
 
     async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
         """Return what the root and its trash have of the target. See `TraceFinder`."""
+        return await self._search(parameters, lambda place, index, run: find_traces(place, namespace, index, run))
 
-        def find(place: Place) -> Awaitable[Traces]:
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:
+        """Return what the root and its trash have below a folder. See `TraceFinder`."""
+        return await self._search(
+            parameters, lambda place, index, run: list_traces(place, namespace, limit, index, run)
+        )
+
+    async def _search[ResultT](
+        self, parameters: Mapping[str, str], search: Callable[[Place, TrashIndex, RunInRoot], Awaitable[ResultT]]
+    ) -> ResultT:
+        def search_place(place: Place) -> Awaitable[ResultT]:
             queue = self._get_or_create_queue(self._erasures, place.root, 1)
-            return find_traces(place, namespace, self._trash_indexes[place.root.name], queue)
+            return search(place, self._trash_indexes[place.root.name], queue)
 
         try:
-            return await self._run_with_root_refresh(parameters, find)
+            return await self._run_with_root_refresh(parameters, search_place)
         except WrongStore as error:
             raise ObservationError(str(error)) from error
 

@@ -96,13 +96,23 @@ def find_spots(opened: contextlib.ExitStack, folder: int, segments: Sequence[byt
     return spots
 
 
+def list_tombstones(parent: int, labels: bytes) -> list[bytes]:
+    """Return the names of the remnants in the open folder `parent` whose labels are in its subfolder `labels`."""
+    tombstones = (Label(b"", *each).tombstone for each in _read_label_folder(parent, labels))
+    return [each for each in tombstones if lstat_at(parent, each) is not None]
+
+
 def _list_spots(parent: int, name: bytes, above: Label | None) -> list[Spot]:
     remnants = [Spot(parent, label.tombstone, label) for label in _read_labels(parent, name)]
     return [Spot(parent, name, above), *remnants]
 
 
 def _read_labels(parent: int, name: bytes) -> list[Label]:
-    labels = _name_labels_folder(name)
+    return [Label(name, *each) for each in _read_label_folder(parent, _name_labels_folder(name))]
+
+
+def _read_label_folder(parent: int, labels: bytes) -> list[tuple[str, str]]:
+    """Return the key and the namespace's hash of each label in a folder of labels."""
     if is_nfs(device_of(os.fstat(parent))):
         refresh_cached_name(labels, parent)
     try:
@@ -110,7 +120,7 @@ def _read_labels(parent: int, name: bytes) -> list[Label]:
             entries = os.listdir(folder)  # noqa: PTH208 - it is a descriptor
     except FileNotFoundError, NotADirectoryError:
         return []
-    return [Label(name, match[1], match[2]) for each in sorted(entries) if (match := _LABEL.fullmatch(each))]
+    return [(match[1], match[2]) for each in sorted(entries) if (match := _LABEL.fullmatch(each))]
 
 
 def _name_labels_folder(name: bytes) -> bytes:

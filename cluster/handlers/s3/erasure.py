@@ -22,7 +22,8 @@ import msgspec
 from garbagetruck.base.object_stores import S3
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import build_identity_changed_error
-from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW
+from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW, sight_key
+from garbagetruck.cluster.handlers.erasing import TraceListing
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -42,6 +43,9 @@ from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import Contents, Removal, fail_if_still_listed
 from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
+
+VERSIONS_LISTED_MAX = 200_000
+"""How many versions the listing of a prefix may have beyond one for each key."""
 
 SOFT_DELETE_MAY_REMAIN = "Google keeps a soft-deleted copy for some days, unless the bucket has soft delete turned off"
 UPLOAD_MAY_BE_COMPLETE = (
@@ -149,6 +153,23 @@ class Eraser:
             is_partial=not listing.is_complete,
         )
 
+    async def list_traces(self, prefix: Place, limit: int) -> dict[str, Traces]:
+        """Return what the bucket has of each key below a prefix: see `TraceFinder`.
+
+        A key may have many versions, so a second, longer listing follows if the first has ended too early.
+        """
+        for entries_max in (limit + 1, limit + VERSIONS_LISTED_MAX):
+            _, contents = await self._list(prefix, entries_max)
+            listing = TraceListing(limit)
+            for each in contents.found:
+                listing.extend(sight_key(prefix.key, each.key, is_current=each.is_latest and not each.is_marker))
+            for upload in contents.uploads:
+                listing.extend(sight_key(prefix.key, upload.key, is_current=False))
+            if contents.is_complete or listing.is_full:
+                return listing.traces
+        problem = f"{_format_url(prefix)} has more old versions than the {VERSIONS_LISTED_MAX} that can be listed"
+        raise ObservationError(f"{problem}; erase narrower prefixes", retryable=False, of_target=True)
+
     async def _has_data(self, place: Place) -> bool:
         """Return True if a key or prefix may have an object or an old version."""
         _, listing = await self._list(place)
@@ -168,11 +189,11 @@ class Eraser:
     def _add_note(self, deleter: Deleter, success: CleanupResult) -> CleanupResult:
         return replace(success, error=SOFT_DELETE_MAY_REMAIN) if deleter is self._by_generation else success
 
-    async def _list(self, place: Place) -> tuple[Deleter, Contents]:
-        """List all that is left of a target, up to `objects_max`, and return it with the means to delete it."""
+    async def _list(self, place: Place, limit: int | None = None) -> tuple[Deleter, Contents]:
+        """List what is left of a target, up to `limit` or `objects_max`, and return it with the means to delete it."""
         try:
             deleter = await self._choose_deleter(place)
-            listing = await self._list_with(deleter, place)
+            listing = await self._list_with(deleter, place, limit)
             if deleter.store.is_minio and place.is_prefix:
                 uploads = await deleter.store.confirm_minio_uploads(place.bucket, listing.uploads)
                 listing = replace(listing, uploads=tuple(uploads))
@@ -184,14 +205,14 @@ class Eraser:
             raise replace(error, of_target=error.of_target or concerns_erasures) from error
         return deleter, listing
 
-    async def _list_with(self, deleter: Deleter, place: Place) -> Contents:
+    async def _list_with(self, deleter: Deleter, place: Place, limit: int | None) -> Contents:
         """List a target with its uploads. With `uploads = false`, a store that cannot list uploads is excused."""
         try:
-            return await deleter.looks.list_alone(place, with_uploads=True)
+            return await deleter.looks.list_alone(place, limit, with_uploads=True)
         except StoreError as error:
             if error.retryable or self._options.uploads:
                 raise
-        return await deleter.looks.list_alone(place, with_uploads=False)
+        return await deleter.looks.list_alone(place, limit, with_uploads=False)
 
     async def _choose_deleter(self, place: Place) -> Deleter:
         if place.upload_id:

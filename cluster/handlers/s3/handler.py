@@ -246,6 +246,14 @@ class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
         except StoreError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
+    async def list_traces(self, parameters: Mapping[str, str], namespace: str, limit: int) -> Mapping[str, Traces]:
+        """Return what the bucket has below a prefix: see `TraceFinder`."""
+        del namespace
+        try:
+            return await self._eraser.list_traces(parse_location(parameters, self._options.buckets), limit)
+        except StoreError as error:
+            raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
+
     def describe_place(self, root: Mapping[str, str], folder: str) -> Callable[[], PlaceStore]:
         """See `HoldsPlaces`."""
         return partial(open_place, self._options, self._bundle, root["bucket"], folder)

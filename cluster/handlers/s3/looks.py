@@ -112,13 +112,13 @@ class Looks:
             return await self._list_contents(place, Prefetched(), confirm=confirm)
         return contents
 
-    async def list_alone(self, place: Place, *, with_uploads: bool) -> Contents:
+    async def list_alone(self, place: Place, limit: int | None = None, *, with_uploads: bool) -> Contents:
         """List one target with requests of its own, and double-check an empty listing."""
         skipped = Prefetched() if with_uploads else Prefetched(uploads={place: []})
-        return await self._list_contents(place, skipped, confirm=True, needs_uploads=True)
+        return await self._list_contents(place, skipped, confirm=True, needs_uploads=True, limit=limit)
 
     async def _list_contents(
-        self, place: Place, shared: Prefetched, *, confirm: bool, needs_uploads: bool = False
+        self, place: Place, shared: Prefetched, *, confirm: bool, needs_uploads: bool = False, limit: int | None = None
     ) -> Contents:
         """Return a target's objects and uploads, listing whatever has not been prefetched.
 
@@ -128,7 +128,7 @@ class Looks:
         store = self._store
         bucket = place.bucket
         key = place.key
-        limit = self._limit
+        limit = limit or self._limit
         if shared.put_off is not None:
             raise shared.put_off
         if place.upload_id:
