@@ -14,7 +14,7 @@ const METHODS = {
   Namespace: ["List"],
   Resource: ["GetResource", "ListResources", "Explain", "Hold", "Unhold"],
   Session: ["OpenSession", "RenewSession", "AttachSession", "CloseSession", "ListSessions"],
-  Temporary: ["FindFolder", "FindOwner", "Keep", "HandOver", "EndTicket"],
+  Temporary: ["FindFolder", "FindOwner", "Keep", "NoteCopy", "HandOver", "EndTicket"],
   Worker: ["Poll", "Begin", "Answer"],
 };
 const ERROR_DETAILS = `syntax = "proto3"; package google.rpc;

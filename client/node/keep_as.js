@@ -5,6 +5,7 @@
 //    keep waits for the copy, which may find no room or no folder there.
 // 2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
 //    `tempFile`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
+// 3. After a copy, the cluster records that the source needs no trash, where it would outlive an erasure of the copy.
 //
 // Whatever has not got its name yet has a lease, so nothing else is left. A result never is a hard link, because a
 // program that writes to the temporary name would then change the kept file.
@@ -21,6 +22,7 @@ const { isUnanswered } = require("./outage");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { readVariable } = require("./settings");
+const { emitWarning } = require("./text");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
@@ -166,7 +168,8 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(block, file, source, destination, mode);
       await record?.();
-      return await rename(block, file, place);
+      await rename(block, file, place);
+      return await noteCopy(block, place, timeoutMs);
     } finally {
       if (inner.place) await fs.unlink(locationOf(inner.place)).catch(() => {}); // a failed copy may fill the disk
       await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
@@ -174,6 +177,18 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
   }
   const problem = `${source} has to be copied, and no tempFile can be made on the mount of ${destination}`;
   throw invalid("keepAs", [problem, ...problems.slice(-1)].join(": "));
+}
+
+/** The source loses its undo only once its copy is on the disk, and where `erase` can reach it. */
+async function noteCopy(block, destination, timeoutMs) {
+  const { leasing, lease } = block;
+  if (!lease || !destination.root) return;
+  const note = () => leasing.call("NoteCopy", { leaseId: lease.id }, timeoutMs);
+  await leasing.patiently(note, timeoutMs).catch((error) => {
+    // The result is saved, so the job must not fail.
+    const source = locationOf(block.place);
+    emitWarning(`keepAs has saved a copy of ${source}, but that source may still go to the trash: ${error.message}`);
+  });
 }
 
 /** Give the result the owner, group and mode that it has to have at the destination, and write it to the disk. */

@@ -6,6 +6,7 @@
 2. The source is renamed if this block created it on the destination's mount, and nobody else uses it. Any other file is
    copied into a `temp_file`, which is then renamed. A file that the program opened with `use` is always copied, because
    somebody without a lease may still rely on it, through a grace or a `keep_if` check.
+3. After a copy, the cluster records that the source needs no trash, where it would outlive an erasure of the copy.
 
 A source that is being erased is refused in step 1, because it would outlive its erasure under the new name (I20).
 
@@ -37,6 +38,7 @@ from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX
 from garbagetruck.client.temporary import ending, entering, fallback_things, links, open_files, places, results
 from garbagetruck.client.temporary.calls import Call
 from garbagetruck.client.temporary.creating import Creation, check_mode
+from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.places import Location
 from garbagetruck.client.temporary.state import BlockState, Terms
 from garbagetruck.v1.temporary_pb2 import Place
@@ -125,7 +127,7 @@ class KeepAs:
         if is_folder:
             await links.refuse_link_to_temporary(block, "keep_as", self.timeout)
         if not is_same_mount:
-            return await self._copy_and_rename_to_destination(source, root)
+            return await self._save_copy(source, root)
         await self._record_and_verify_keep()
         if is_alone:
             on_disk = block.runner.run_on_disk
@@ -134,7 +136,7 @@ class KeepAs:
             return await self._rename_and_fsync(source, self._record_rename)
         if is_folder:
             raise _build_shared_folder_error(source)
-        return await self._copy_and_rename_to_destination(source, None)
+        return await self._save_copy(source, None)
 
     async def _is_sole_user(self) -> bool:
         """Return True if the block created the source, and the cluster confirms that nobody else uses it.
@@ -176,6 +178,19 @@ class KeepAs:
     def _record_rename(self) -> None:
         self.call.renamed_to = places.to_local_path(self.destination)
         self.block.is_kept_as = bool(self.destination.root)
+
+    async def _save_copy(self, source: Path, far_root: str | None) -> None:
+        """Save a copy. The source loses its undo only once that is on the disk, and where `erase` can reach it."""
+        await self._copy_and_rename_to_destination(source, far_root)
+        block = self.block
+        if block.lease_block is None or not self.destination.root:
+            return
+        try:
+            await block.runner.run(block.leasing.note_copy(block.lease_block.lease, self.timeout))
+        except GarbageTruckError as error:  # the result is saved, so the job must not fail
+            logger.warning(
+                "keep_as has saved a copy of %s, but that source may still go to the trash: %s", source, error
+            )
 
     async def _copy_and_rename_to_destination(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.

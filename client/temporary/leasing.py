@@ -49,6 +49,8 @@ from garbagetruck.v1.temporary_pb2 import (
     HandOverRequest,
     KeepRequest,
     KeepResponse,
+    NoteCopyRequest,
+    NoteCopyResponse,
     Place,
 )
 
@@ -281,6 +283,16 @@ class Leasing:
         return await self._call_with_concurrency_limit(
             lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
         )
+
+    async def note_copy(self, lease: Lease, timeout: float | None) -> None:
+        """Have the cluster record that the leased file has a permanent copy, so that it skips the trash."""
+
+        def send() -> Awaitable[NoteCopyResponse]:
+            return self.caller.mutate(
+                lambda stubs: stubs.temporary.NoteCopy, timeout, NoteCopyRequest, lease_id=lease.id
+            )
+
+        await self._retry_through_outage(partial(self._call_with_concurrency_limit, send, timeout), timeout)
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 

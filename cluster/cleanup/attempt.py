@@ -481,6 +481,7 @@ class Attempt:
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.get_current_target(spec)
         within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
+        skips_trash = resource.grace_ended or resource.is_copied
         make_call: Callable[..., CleanupCall] = CleanupCall
         if self._tally is not None:
             make_call = partial(RowBatchCall, tally=self._tally)
@@ -503,7 +504,7 @@ class Attempt:
             still_leading=self._may_still_delete,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
-            erase=(resource.grace_ended and not self._is_in_place) or resource.erasure_id > 0,
+            erase=(skips_trash and not self._is_in_place) or resource.erasure_id > 0,
             within_kept=within_kept,
             founded_ms=founded_ms,
             is_final=resource.erasure_id > 0,

@@ -369,7 +369,10 @@ class CleanupCall:
     The time counts from the end of the grace that clients requested, which follows the end of the last lease.
     """
     erase: bool = False
-    """True after `cleanup now` or `erase`. A handler that has a trash must then delete the target permanently."""
+    """True if a handler that has a trash must delete the target permanently.
+
+    That is so after `cleanup now` or `erase`, and once `keep_as` has saved a copy of the resource's file.
+    """
     within_kept: str = ""
     """The nearest enclosing target, such as a parent folder, that has been made permanent (kept), or "" if none has.
 

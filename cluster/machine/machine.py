@@ -235,6 +235,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.RenewLeases: leasing.renew,
     operations.ReleaseLeases: leasing.release,
     operations.KeepTarget: leasing.keep_target,
+    operations.NoteCopy: leasing.note_copy,
     operations.ReleaseHolder: leasing.release_holder,
     operations.OpenSession: leasing.open_session,
     operations.RenewSessions: leasing.renew_sessions,

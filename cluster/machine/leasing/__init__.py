@@ -13,7 +13,7 @@ Invariants (I1):
 Files, from the top:
 - `requests` applies a retried request only once, and refuses one that is too old.
 - `acquiring`, `releasing`, `renewing` and `sessions` apply the clients' operations.
-- `target_keeps` keeps a target without a lease.
+- `target_keeps` keeps a target without a lease, and `copies` records that a holder has saved a copy of one.
 - `lease_ends` ends a lease, for any reason.
 - `views` shows leases and sessions as clients see them, and `queries` offers that to the node.
 - `comebacks` and `admissions` say who may exceed the limits: a holder that has lost a lease, and a ticket's receiver.
@@ -23,6 +23,7 @@ The stored records are in `records`, in `leases.py`, `sessions.py`, `requests.py
 
 from garbagetruck.cluster.machine.leasing.acquiring import acquire
 from garbagetruck.cluster.machine.leasing.comebacks import NO_ROOM
+from garbagetruck.cluster.machine.leasing.copies import note_copy
 from garbagetruck.cluster.machine.leasing.lease_ends import end_lease, remove_lease, remove_leases_of_forgotten
 from garbagetruck.cluster.machine.leasing.queries import LeaseQueries
 from garbagetruck.cluster.machine.leasing.releasing import release, release_holder
@@ -54,6 +55,7 @@ __all__ = [
     "release",
     "release_holder",
     "keep_target",
+    "note_copy",
     # A client works with sessions.
     "open_session",
     "renew_sessions",

@@ -106,6 +106,7 @@ FORMS = (
     Form(135, 11, op.ReleaseLeases, "keep_resource", moved_away=True, kept_as=True),
     Form(120, 10, op.KeepTarget, "is_repeat"),
     Form(136, 11, op.KeepTarget, "labels"),
+    Form(199, 14, op.NoteCopy, "lease_id"),
     Form(13, 1, op.ReleaseHolder, "limit"),
     Form(16, 7, op.ReleaseHolder, "reason", on_behalf=True),
     Form(20, 1, op.OpenSession, "ttl_ms"),

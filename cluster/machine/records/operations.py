@@ -259,6 +259,14 @@ class ReleaseLeases(Entry, frozen=True):
     """True if the holder has renamed each lease's target to a kept name. Set only with `moved_away`."""
 
 
+class NoteCopy(Entry, frozen=True):
+    """Record that a lease's holder has saved a permanent copy of what it leases. This operation is idempotent."""
+
+    entered_ms: int
+    namespace: str
+    lease_id: str
+
+
 class KeepTarget(Entry, frozen=True):
     """Make a cleanup's target permanent, without needing a lease on it. This operation is idempotent."""
 
@@ -922,6 +930,7 @@ NamespaceOperation = (
     | RenewLeases
     | ReleaseLeases
     | KeepTarget
+    | NoteCopy
     | ReleaseHolder
     | OpenSession
     | RenewSessions

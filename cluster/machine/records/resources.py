@@ -274,6 +274,11 @@ class Resource(Record, frozen=True):
 
     Read it through `relied_on_by_program_until_ms`. Added in feature level 13.
     """
+    is_copied: bool = False
+    """True if `keep_as` has saved a copy of a target, or of a file in one. The cleanups then bypass any trash.
+
+    Added in feature level 14.
+    """
 
     @override
     def fields_to_write(self) -> Sequence[object]:

@@ -42,6 +42,7 @@ from garbagetruck.cluster.machine.records.operations import (
     ForgetResource,
     KeepTarget,
     Mutation,
+    NoteCopy,
     NoteRefusal,
     NoteStreamClosed,
     NoteTables,
@@ -193,6 +194,10 @@ def _check_keep(operation: KeepTarget, _: Bounds) -> None:
     if operation.cleanup is not None:
         _check_cleanup(operation.cleanup)
     _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
+
+
+def _check_copy(operation: NoteCopy, _: Bounds) -> None:
+    _check_ids("lease_id", (operation.lease_id,))
 
 
 def _check_holder_release(operation: ReleaseHolder, _: Bounds) -> None:
@@ -386,6 +391,7 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
     RenewLeases: _check_renewal,
     ReleaseLeases: _check_release,
     KeepTarget: _check_keep,
+    NoteCopy: _check_copy,
     ReleaseHolder: _check_holder_release,
     OpenSession: _check_open_session,
     RenewSessions: _check_heartbeat,

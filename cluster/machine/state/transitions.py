@@ -51,6 +51,7 @@ Cause = Literal[
     "mark_expired",
     "mark_renewed",
     "mark_moved",
+    "mark_copied",
     "set_only_protects",
     "set_guest",
     "require_unchanged_period",
@@ -102,6 +103,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_expired": LIVE,
         "mark_renewed": LIVE,
         "mark_moved": LIVE,
+        "mark_copied": LIVE,
         "require_unchanged_period": LIVE,
         "mark_in_doubt": LIVE,
         "set_only_protects": LIVE,
@@ -407,6 +409,11 @@ def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
     else:
         changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
     _apply_transition(state, "mark_moved", resource, changed, revisions=0)
+
+
+def mark_copied(state: State, resource: Resource) -> None:
+    """Record that a holder has saved a permanent copy of a live resource's target. The revision is unchanged."""
+    _apply_transition(state, "mark_copied", resource, replace(resource, is_copied=True), revisions=0)
 
 
 def set_only_protects(state: State, resource: Resource, *, only_protects: bool) -> Resource:

@@ -394,6 +394,60 @@ class KeepResponse(_message.Message):
 Global___KeepResponse: _TypeAlias = KeepResponse  # noqa: Y015
 
 @_typing.final
+class NoteCopyRequest(_message.Message):
+    """The source of a copy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    LEASE_ID_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace. Empty = "default"."""
+    request_id: _builtins.str
+    """As in ReleaseRequest."""
+    lease_id: _builtins.str
+    """The caller's lease on the source, or on the folder that contains it."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        lease_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_id", b"lease_id", "namespace", b"namespace", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteCopyRequest: _TypeAlias = NoteCopyRequest  # noqa: Y015
+
+@_typing.final
+class NoteCopyResponse(_message.Message):
+    """The copy is on record."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """The response's header."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteCopyResponse: _TypeAlias = NoteCopyResponse  # noqa: Y015
+
+@_typing.final
 class HandOverRequest(_message.Message):
     """The ticket to make. The thing is named by exactly one of `place` and `ticket`."""
 

@@ -32,6 +32,11 @@ class TemporaryServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.FromString,
                 _registered_method=True)
+        self.NoteCopy = channel.unary_unary(
+                '/garbagetruck.v1.TemporaryService/NoteCopy',
+                request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyResponse.FromString,
+                _registered_method=True)
         self.HandOver = channel.unary_unary(
                 '/garbagetruck.v1.TemporaryService/HandOver',
                 request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.HandOverRequest.SerializeToString,
@@ -83,6 +88,16 @@ class TemporaryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def NoteCopy(self, request, context):
+        """Says that the caller has saved a permanent copy of a file that it leases. The resource's cleanups then skip the
+        trash, except in a place whose files rows hold, so that an erasure of the copy leaves nothing there.
+
+        Errors: as for LeaseService.Release.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def HandOver(self, request, context):
         """Makes a ticket, which protects a thing for a time without any renewal.
 
@@ -119,6 +134,11 @@ def add_TemporaryServiceServicer_to_server(servicer, server):
                     servicer.Keep,
                     request_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.SerializeToString,
+            ),
+            'NoteCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.NoteCopy,
+                    request_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyResponse.SerializeToString,
             ),
             'HandOver': grpc.unary_unary_rpc_method_handler(
                     servicer.HandOver,
@@ -214,6 +234,33 @@ class TemporaryService:
             '/garbagetruck.v1.TemporaryService/Keep',
             garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.SerializeToString,
             garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NoteCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.TemporaryService/NoteCopy',
+            garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_temporary__pb2.NoteCopyResponse.FromString,
             options,
             channel_credentials,
             insecure,

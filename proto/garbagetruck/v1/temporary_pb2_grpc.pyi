@@ -40,6 +40,12 @@ class TemporaryServiceStub:
     Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
     folder).
     """
+    NoteCopy: _aio.UnaryUnaryMultiCallable[_temporary_pb2.NoteCopyRequest, _temporary_pb2.NoteCopyResponse]
+    """Says that the caller has saved a permanent copy of a file that it leases. The resource's cleanups then skip the
+    trash, except in a place whose files rows hold, so that an erasure of the copy leaves nothing there.
+
+    Errors: as for LeaseService.Release.
+    """
     HandOver: _aio.UnaryUnaryMultiCallable[_temporary_pb2.HandOverRequest, _temporary_pb2.HandOverResponse]
     """Makes a ticket, which protects a thing for a time without any renewal.
 
@@ -95,6 +101,18 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
         folder).
+        """
+
+    @_abc_1.abstractmethod
+    def NoteCopy(
+        self,
+        request: _temporary_pb2.NoteCopyRequest,
+        context: _aio.ServicerContext[_temporary_pb2.NoteCopyRequest, _abc.Awaitable[_temporary_pb2.NoteCopyResponse]],
+    ) -> _abc.Awaitable[_temporary_pb2.NoteCopyResponse]:
+        """Says that the caller has saved a permanent copy of a file that it leases. The resource's cleanups then skip the
+        trash, except in a place whose files rows hold, so that an erasure of the copy leaves nothing there.
+
+        Errors: as for LeaseService.Release.
         """
 
     @_abc_1.abstractmethod

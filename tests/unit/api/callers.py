@@ -75,7 +75,7 @@ ALLOWED = {
     "Explain ListCleanups ListHistory GetCleanup Preview Watch ListEvents",
     "viewer client operator admin stranger": "InspectTargets",
     "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession FindFolder FindOwner Keep HandOver EndTicket "
-    f"{RENEWALS}",
+    f"NoteCopy {RENEWALS}",
     "client operator admin": "Release BatchRelease CloseSession CloseSilentSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "
     "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants Erase GetErasure CancelErasure",

@@ -56,6 +56,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "TemporaryService.FindOwner": {"place": temporary_pb2.Place(path="/a")},
     "TemporaryService.Keep": {"place": temporary_pb2.Place(path="/a")},
     "TemporaryService.HandOver": {"place": temporary_pb2.Place(path="/a"), "secret": bytes(16), "ttl_ms": 1_000},
+    "TemporaryService.NoteCopy": {"lease_id": "x"},
     "TemporaryService.EndTicket": {"ticket": "gtt_x"},
     "ResourceService.GetResource": {"resource": "r"},
     "ResourceService.Hold": {"resource": "r", "reason": "why"},

@@ -46,6 +46,7 @@ from garbagetruck.cluster.machine.records.operations import (
     KeepTarget,
     NameIncarnation,
     NoteAbsentHost,
+    NoteCopy,
     NoteDigest,
     NoteRefusal,
     NoteReturn,
@@ -134,6 +135,7 @@ WEIGHTS = {
     "postpone": 5,
     "keep_cleanup": 6,
     "keep_target": 3,
+    "note_copy": 1,
     "hold": 2,
     "note_refusal": 2,
     "delete_namespace": 1,
@@ -417,6 +419,10 @@ class Walker:
         if len(asked.lease_ids) == 2:
             return self.or_newer(self.or_newer(asked, moved_away=True), moved_away=True, kept_as=True)
         return self.or_newer(asked, on_behalf=True)
+
+    def note_copy(self) -> Operation:
+        namespace, lease_ids = self.sample_leases()
+        return NoteCopy(self.at_ms, namespace, lease_ids[0])
 
     def release_holder(self) -> Operation:
         return ReleaseHolder(

@@ -9,6 +9,7 @@ from garbagetruck.cluster.machine.records import ResourceState
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     EndPlace,
+    NoteCopy,
     OperatorVerdict,
     RecordPlace,
     SettleCleanup,
@@ -83,6 +84,21 @@ async def test_cleanup_now_overrules_neither_the_survey_nor_the_trash(stage, row
     rows.keys.append(dropped.name)
     await stage.survey()
     assert dropped.exists()
+
+
+async def test_i19_source_of_a_copy_keeps_its_undo_in_a_place(stage, rows, photos):
+    source = stage.orphan(photos / "source")
+    lease = stage.driver.lease("source")
+    stage.apply(NoteCopy(stage.machine.clock_ms, "default", lease.id))
+    stage.driver.release(lease.id)
+    assert stage.find("source").is_copied
+    await stage.settle()
+    await upload(stage, rows, photos)
+    await stage.settle()
+    assert not source.exists()
+    rows.keys.append(source.name)
+    await stage.survey()
+    assert source.exists()
 
 
 @pytest.mark.parametrize("irreversible", [False, True])
