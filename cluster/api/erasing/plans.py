@@ -64,6 +64,7 @@ def plan_for_resource(call: Call, resource: Resource, *, is_by_path: bool = Fals
         cleanups=resource.cleanups,
         gives_cleanups=False,
         is_by_path=is_by_path,
+        may_be_folder=True,
     )
 
 

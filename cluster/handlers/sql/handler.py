@@ -111,6 +111,11 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         return self._catalogue.find_statement(parameters).keep_if is not None
 
+    @property
+    def has_keep_if(self) -> bool:
+        """True if any of the statements has a `keep_if`."""
+        return any(each.keep_if is not None for each in self._catalogue.statements.values())
+
     def asks_database(self, parameters: Mapping[str, str]) -> bool:
         """Return True if a query of the statement may keep the rows, or postpone their cleanup."""
         statement = self._catalogue.find_statement(parameters)

@@ -274,6 +274,8 @@ class Resource(Record, frozen=True):
 
     Read it through `relied_on_by_program_until_ms`. Added in feature level 13.
     """
+    is_replaced: bool = False
+    """True if a `keep_as` has put another file at one of the targets. Added in feature level 14."""
     is_copied: bool = False
     """True if `keep_as` has saved a copy of a target, or of a file in one. The cleanups then bypass any trash.
 

@@ -54,6 +54,7 @@ Cause = Literal[
     "mark_copied",
     "set_only_protects",
     "set_guest",
+    "mark_replaced",
     "require_unchanged_period",
     "change_holds",
     "end_grace",
@@ -110,6 +111,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "set_guest": LIVE,
         "end_doubt": LIVE,
         "change_holds": LIVE,
+        "mark_replaced": LIVE,
         "mark_for_erasure": LIVE,
         "set_last_leases_aside": ORPHANED,
         "give_leases_back": LIVE,
@@ -118,6 +120,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     ORPHANED: {
         "acquire": LIVE,
         "change_holds": ORPHANED,
+        "mark_replaced": ORPHANED,
         "end_grace": ORPHANED,
         "mark_in_doubt": ORPHANED,
         "end_doubt": ORPHANED,
@@ -135,6 +138,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     DUE: {
         "acquire": LIVE,  # Allowed only if no cleanup attempt can have deleted anything.
         "change_holds": DUE,
+        "mark_replaced": DUE,
         "end_grace": DUE,
         "end_doubt": DUE,
         "set_grace_end": ORPHANED,  # Allowed only before the resource's first claim.
@@ -172,6 +176,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     DEAD_LETTER: {
         "acquire": LIVE,  # Allowed only if no cleanup attempt can have deleted anything.
         "change_holds": DEAD_LETTER,
+        "mark_replaced": DEAD_LETTER,
         "end_grace": DEAD_LETTER,
         "end_doubt": DEAD_LETTER,
         "mark_for_automatic_retry": DEAD_LETTER,
@@ -426,6 +431,11 @@ def set_guest(state: State, resource: Resource, *, is_guest: bool) -> Resource:
     """Let a resource that only protects give up its target, or own it. The resource's revision is unchanged."""
     assert resource.only_protects, "a resource whose cleanup may run must own its target"
     return _apply_transition(state, "set_guest", resource, replace(resource, is_guest=is_guest), revisions=0)
+
+
+def mark_replaced(state: State, resource: Resource) -> Resource:
+    """Record that a `keep_as` puts another file at an unclaimed resource's target. The revision is unchanged."""
+    return _apply_transition(state, "mark_replaced", resource, replace(resource, is_replaced=True), revisions=0)
 
 
 def change_holds(
