@@ -102,6 +102,14 @@ class Summary:
     """Some paths of the files that are `WAITING`, `EXCESS`, `DUE` or `WANTED_BACK`."""
     going: list[tuple[int, int]] = field(default_factory=list)
     """Pairs of a time and the number of waiting or due files that are expected to go then, with the earliest first."""
+    coming: list[tuple[int, int]] = field(default_factory=list)
+    """The same for only those files that have no resource, and get none from this survey."""
+    coming_examples: list[str] = field(default_factory=list)
+    """The paths of the first of them."""
+    handing_over: int = 0
+    """The number of due files that get a resource from this survey."""
+    handing_over_examples: list[str] = field(default_factory=list)
+    """The paths of the last of them."""
     excess_from_ms: int = 0
     excess_until_ms: int = 0
     """When surveys first missed the first and the last file that is `EXCESS`."""
@@ -111,6 +119,8 @@ class Summary:
     """The number of values in the declared columns that name no file."""
     has_more_missing: bool = False
     """True if that number has risen so much that nothing goes until an approval."""
+    columns_with_missing: list[tuple[str, int, int]] = field(default_factory=list)
+    """The label, the number of values and the number of missing ones, for each column that has any of those."""
     skipped: int = 0
     """The number of folders that could not be read."""
     mentioning: list[str] = field(default_factory=list)
@@ -155,6 +165,8 @@ class PlacePreview:
     awaiting_approval: int
     examples: tuple[str, ...]
     """The paths or URLs of a few of the `files`."""
+    may_be_more: bool = False
+    """True if further files can go in that time, such as those whose rows were deleted since the last survey."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

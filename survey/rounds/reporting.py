@@ -42,6 +42,8 @@ class Findings:
         self._files: Counter[Standing] = Counter()
         self._sizes: Counter[Standing] = Counter()
         self._going: Counter[int] = Counter()
+        self._coming: Counter[int] = Counter()
+        self._coming_examples: list[tuple[int, str]] = []
         self._mentioning: Counter[str] = Counter()
         self._examples: dict[Standing, list[tuple[int, str]]] = defaultdict(list)
         self.verdicts: dict[str, Verdict] = {}
@@ -64,21 +66,27 @@ class Findings:
                 self.due.append(file.path)
             elif verdict.standing is Standing.DUE:
                 self.has_more = True
+            if number < seen.listed and file.path not in self.verdicts:
+                self._count_coming(verdict, file.path)
 
     def list_amounts(self) -> dict[Standing, Amount]:
         return {each: Amount(files, self._sizes[each]) for each, files in sorted(self._files.items())}
 
     def list_going(self) -> list[tuple[int, int]]:
-        """Times that are merged count from the earliest of them, so that a preview shows no file too late."""
-        groups: Iterable[tuple[int, ...]] = batched(sorted(self._going), 1 + len(self._going) // TIMES_MAX)
-        return [(each[0], sum(map(self._going.__getitem__, each))) for each in groups]
+        return _merge_times(self._going)
+
+    def list_coming(self) -> list[tuple[int, int]]:
+        return _merge_times(self._coming)
+
+    def list_coming_examples(self) -> list[str]:
+        """The files that go first come first, so that a preview can show those of its period."""
+        return [_shorten(path) for _, path in self._coming_examples]
+
+    def list_last_due(self) -> list[str]:
+        return [_shorten(path) for path in self.due[-EXAMPLES_MAX:]]
 
     def list_examples(self) -> dict[Standing, list[str]]:
-        """The files that go first come first, so that a preview can show those of its period."""
-        return {
-            standing: [printable(path)[:EXAMPLE_CHARACTERS_MAX] for _, path in examples]
-            for standing, examples in self._examples.items()
-        }
+        return {standing: [_shorten(path) for _, path in examples] for standing, examples in self._examples.items()}
 
     def list_mentioning(self) -> list[str]:
         return [label for label, _ in self._mentioning.most_common(MENTIONING_MAX)]
@@ -90,6 +98,13 @@ class Findings:
         naming = self._judging.find_naming(number)
         return Verdict(Standing.NAMED, column=self._labels[naming[0]]) if naming else Verdict(None)
 
+    def _count_coming(self, verdict: Verdict, path: str) -> None:
+        """Count a file that has no resource, and gets none from this round."""
+        if verdict.standing is not Standing.EXCESS and verdict.goes_ms is not None:
+            self._coming[verdict.goes_ms] += 1
+            insort(self._coming_examples, (verdict.goes_ms, path))
+            del self._coming_examples[EXAMPLES_MAX:]
+
     def _count(self, standing: Standing, verdict: Verdict, path: str, size: int) -> None:
         self._files[standing] += 1
         self._sizes[standing] += size
@@ -100,3 +115,13 @@ class Findings:
             self._mentioning[verdict.column] += 1
         elif standing is not Standing.EXCESS and verdict.goes_ms is not None:
             self._going[verdict.goes_ms] += 1
+
+
+def _merge_times(files: Counter[int]) -> list[tuple[int, int]]:
+    """Times that are merged count from the earliest of them, so that a preview shows no file too late."""
+    groups: Iterable[tuple[int, ...]] = batched(sorted(files), 1 + len(files) // TIMES_MAX)
+    return [(each[0], sum(map(files.__getitem__, each))) for each in groups]
+
+
+def _shorten(path: str) -> str:
+    return printable(path)[:EXAMPLE_CHARACTERS_MAX]
