@@ -398,10 +398,16 @@ class HistorySource(Protocol):
         ...
 
     async def search(
-        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
+        self,
+        wanted: history_pb2.ListHistoryRequest,
+        after: HistoryCursor | None,
+        rows_max: int,
+        grant: Grant,
+        other_targets: Iterable[str] = (),
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
         """Return one page of the matching rows that `grant` may see, newest first, and the cursor for the next page.
 
         The cursor is None after the last page. An empty namespace in the request matches all namespaces.
+        A row with one of the `other_targets` passes the request's filter `target`, too.
         """
         ...
