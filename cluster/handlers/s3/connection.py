@@ -78,7 +78,7 @@ _OPTIONAL = frozenset({"get_object_legal_hold", "get_object_retention"})
 
 A denial of one of them therefore does not make the handler reload its credentials.
 """
-_HEADERS = frozenset({"If-Match", "x-goog-if-generation-match"})
+_HEADERS = frozenset({"Content-MD5", "If-Match", "x-goog-if-generation-match"})
 """The request arguments that are sent as HTTP headers instead of in the query string."""
 
 Fields = dict[str, str]
@@ -191,7 +191,8 @@ class StoreConnection:
         headers = {name: given[name] for name in _HEADERS & given.keys()}
         headers["Host"] = str(base.host_port_subcomponent)
         if body:  # all stores accept an MD5 checksum, some require it, and some reject newer algorithms
-            headers["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+            checksum = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+            headers.setdefault("Content-MD5", checksum)
         try:
             signed = await self._authorize(bucket, method, url, headers, body)
             data = io.BytesIO(body) if body else None  # aiohttp warns of large bytes
@@ -218,6 +219,21 @@ class StoreConnection:
         if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":
             return answer
         raise self._explain_refusal(operation, given, answer)
+
+    async def request_google_json(self, path: str, arguments: Fields) -> Answer:
+        """Send a `GET` to Google's JSON API, which takes only Google's own credentials. Return any status."""
+        assert self._session is not None, "the connection must be open"
+        assert self._tokens is not None, "the handler must use Google's credentials"
+        url = URL(self._options.endpoint_url).with_path(path).with_query(arguments)
+        headers = await self._tokens.get_headers()
+        try:
+            async with self._session.get(url, headers=headers, allow_redirects=False) as response:
+                answer = Answer(response.status, response.headers, {}, body=await response.read())
+        except (aiohttp.ClientError, OSError) as error:  # its text may echo the token
+            raise StoreError(f"Google's JSON API: {url.origin()}: {type(error).__name__}") from None
+        if answer.status == HTTPStatus.UNAUTHORIZED:
+            self._tokens.discard(headers)
+        return answer
 
     async def _authorize(self, bucket: str, method: str, url: URL, headers: Fields, body: bytes) -> Fields:
         """Return `headers` with a token or a signature. Raise `StoreError` if there are no credentials."""
