@@ -1,4 +1,4 @@
-"""The `http` handler, which sends one deletion request per attempt for a path below the configured base URL.
+"""The `http` handler, which sends deletion requests for paths below the configured base URL.
 
 Invariants:
 
@@ -8,6 +8,8 @@ Invariants:
 - Nothing is sent to another machine without TLS, unless `insecure_plaintext` is set (I21).
 - Options cannot inject a header, or override one that the handler sets, except `User-Agent` and `Accept-Encoding`.
 - The values of the configured headers are redacted from quoted response bodies (see `find_words_to_redact`).
+- A proxy may answer in the service's place. So without `answer_header`, a web page reports no success, and a 404 counts
+  only if the service shows that it serves the path (I17).
 - At most `ANSWER_BYTES_MAX` of a response body are read, for at most `ANSWER_TIMEOUT_S`.
 
 A delayed request, or one from a paused leader, may arrive after a newer request, and only the service can reject it.
@@ -28,7 +30,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import ClassVar, Literal, override
+from typing import ClassVar, Literal, NamedTuple, override
 from urllib.parse import quote, unquote, urlsplit
 
 import aiohttp
@@ -120,7 +122,7 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
     signing_secret: str = ""
     """The key that signs requests, shared with the service. If it is empty, they are not signed."""
     answer_header: str = ""
-    """The name of a header that the service sets in every response, or "" to trust all responses.
+    """The name of a header that the service sets in every response, or "".
 
     A response without the header is assumed to come from a proxy, and fails the attempt.
     """
@@ -272,6 +274,46 @@ def _describe_failure_status(status: int) -> str:
     return "the service failed"
 
 
+# -- Whose answer it is ------------------------------------------------------------------------------------------------
+
+_PAGE_START = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
+_BARE_NOT_FOUND = (
+    "404, which may come from a proxy or a wrong `base_url`; "
+    "let the service answer 204 or 410 if the target is gone, or set `answer_header`"
+)
+_WEB_PAGE = (
+    "the answer is a web page, such as a proxy's or a login's; "
+    "check `base_url` and `headers`, and let the service answer 204, or set `answer_header`"
+)
+
+
+class _Answer(NamedTuple):
+    """A response with the start of its body."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    @property
+    def is_web_page(self) -> bool:
+        """Flask and Express call any text HTML, so that type alone makes no page."""
+        is_called_html = "html" in self.headers.get("Content-Type", "").lower()
+        has_body = self.status != HTTPStatus.NO_CONTENT and self.headers.get("Content-Length") != "0"
+        is_unread = has_body and (not self.body or "Content-Encoding" in self.headers)
+        return bool(_PAGE_START.match(self.body)) or (is_called_html and (b"<" in self.body or is_unread))
+
+    def shows_route(self, method: str) -> bool:
+        """Return True if this answer to `OPTIONS` shows that the 404 to `method` has come from a route for the path.
+
+        A server that answers 405 here would have done so for `method`, too, if it lacked that. Its `Allow` may name the
+        methods of only one route, as FastAPI's does.
+        """
+        allowed = self.headers.get("Allow", "").upper().replace(",", " ").split()
+        if self.status == HTTPStatus.METHOD_NOT_ALLOWED:
+            return bool(allowed)
+        return self.status in FOUND and method in allowed
+
+
 # -- The check ---------------------------------------------------------------------------------------------------------
 
 CHECK_PATH = f"{RESERVED_PREFIX}check"
@@ -302,7 +344,7 @@ def _judge_harmless_answer(response: aiohttp.ClientResponse, options: HttpOption
 
 ANSWER_BYTES_MAX = 2_048
 ANSWER_TIMEOUT_S = 2.0
-"""The timeout for reading a response body. The status alone decides the result, and the body only adds detail."""
+"""The timeout for reading a response body, which adds detail, and shows whether the answer is a web page."""
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, including both the TCP and the TLS handshake."""
 HEADER_BYTES_MAX = 8_192
@@ -311,9 +353,9 @@ _NOT_CONNECTED = (AddressRefusedError, aiohttp.ClientConnectorError, aiohttp.Con
 
 
 class HttpHandler(services.ServiceHandler[HttpOptions]):
-    """A handler that sends one `DELETE` or `POST` request per attempt.
+    """A handler that sends a `DELETE` or `POST` request for each attempt.
 
-    If a `DELETE` gets a 404, up to two `HEAD` requests follow, to see whether the path's trailing slash is wrong.
+    If that gets a 404, further requests find out whether the path's trailing slash is wrong, and who has answered.
 
     `clock_s` must return the Unix time, which is used for signatures and for `Retry-After` dates.
     """
@@ -418,29 +460,52 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         path = _encode_path(call.parameters)
         if not call.may_proceed():
             return CleanupResult.failed(STOPPED, untouched=True)
-        status = None
+        answer = None
         try:
-            async with self._request(method, path, call) as response:
-                text = await _read_body_start(response)
-                status = response.status
-                again_in_s = services.retry_after_s(response.headers, self._clock_s())
-            if not self._is_from_service(response):
-                # A load balancer may send 404 or a 200 maintenance page. Neither says anything about the target.
-                error = (
-                    f"{status}: the response lacks the header {self._options.answer_header}, "
-                    "so it did not come from the service"
-                )
-                return CleanupResult.failed(
-                    f"{error}{format_response_excerpt(text, self._sent_secrets)}", again_in_s=again_in_s
-                )
-            if status == NOT_FOUND and method == "DELETE" and await self._exists_with_slash_toggled(path, call):
-                existing_path = _toggle_slash(call.parameters["path"])
-                error = f"{status}, but {existing_path} exists; use the exact path that the service expects"
-                return CleanupResult.failed(error, retryable=False, of_target=True)
-            return response_to_result(status, text, self._sent_secrets, again_in_s)
+            answer = await self._ask(method, path, call)
+            if answer.status == NOT_FOUND and self._is_from_service(answer.headers):
+                return await self._follow_up_not_found(answer, path, call)
+            return self._read_answer(answer)
         except (AddressRefusedError, aiohttp.ClientError, OSError) as error:
-            unsent = status is None and isinstance(error, _NOT_CONNECTED)
+            unsent = answer is None and isinstance(error, _NOT_CONNECTED)
             return CleanupResult.failed(self._describe_error(error), untouched=unsent)
+
+    async def _follow_up_not_found(self, answer: _Answer, path: str, call: CleanupCall) -> CleanupResult:
+        """Return the result of a 404, which is *already gone* only on evidence."""
+        method = self._options.method
+        if method == "DELETE" and await self._exists_with_slash_toggled(path, call):
+            existing_path = _toggle_slash(call.parameters["path"])
+            error = f"{NOT_FOUND}, but {existing_path} exists; use the exact path that the service expects"
+            return CleanupResult.failed(error, retryable=False, of_target=True)
+        if self._options.answer_header:
+            return self._read_answer(answer)
+        if not (await self._ask("OPTIONS", path, call)).shows_route(method):
+            # The service may answer so for each missing target, and must still get the other cleanups.
+            detail = format_response_excerpt(answer.body, self._sent_secrets)
+            return CleanupResult.failed(_BARE_NOT_FOUND + detail, of_target=True)
+        if not call.may_proceed():
+            return CleanupResult.failed(STOPPED)
+        # The proxy may have got its route back only after the first request.
+        return self._read_answer(await self._ask(method, path, call))
+
+    def _read_answer(self, answer: _Answer) -> CleanupResult:
+        again_in_s = services.retry_after_s(answer.headers, self._clock_s())
+        if doubt := self._describe_doubt(answer):
+            detail = format_response_excerpt(answer.body, self._sent_secrets)
+            return CleanupResult.failed(f"{answer.status}: {doubt}{detail}", again_in_s=again_in_s)
+        return response_to_result(answer.status, answer.body, self._sent_secrets, again_in_s)
+
+    def _describe_doubt(self, answer: _Answer) -> str:
+        """Return why the answer seems not to come from the service, or ""."""
+        header = self._options.answer_header
+        if not self._is_from_service(answer.headers):
+            return f"the response lacks the header {header}, so it did not come from the service"
+        claims_success = answer.status in FOUND or answer.status == HTTPStatus.GONE
+        return _WEB_PAGE if claims_success and answer.is_web_page and not header else ""
+
+    async def _ask(self, method: str, path: str, call: CleanupCall) -> _Answer:
+        async with self._request(method, path, call) as response:
+            return _Answer(response.status, response.headers, await _read_body_start(response))
 
     def _describe_error(self, error: Exception) -> str:
         if isinstance(error, AddressRefusedError):
@@ -478,8 +543,8 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                 await session.release()
             yield response
 
-    def _is_from_service(self, response: aiohttp.ClientResponse) -> bool:
-        return not self._options.answer_header or self._options.answer_header in response.headers
+    def _is_from_service(self, headers: Mapping[str, str]) -> bool:
+        return not self._options.answer_header or self._options.answer_header in headers
 
     async def _exists_with_slash_toggled(self, path: str, call: CleanupCall) -> bool:
         """Return True if the target exists only when its trailing slash is added or removed.
@@ -489,7 +554,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         """
         for variant, expected in ((_toggle_slash(path), FOUND), (path, GONE)):
             async with self._request("HEAD", variant, call) as response:
-                if response.status not in expected or not self._is_from_service(response):
+                if response.status not in expected or not self._is_from_service(response.headers):
                     return False
         return True
 

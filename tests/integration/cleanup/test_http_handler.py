@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 from aiohttp import web
@@ -79,7 +80,7 @@ async def test_path_arrives_unchanged_below_base(service: Service, path: str, se
         (202, Verdict.ACCEPTED, True, False),
         (425, Verdict.ACCEPTED, True, False),
         (429, Verdict.ACCEPTED, True, False),
-        (404, Verdict.ALREADY_GONE, True, False),
+        (404, Verdict.FAILED, True, True),
         (410, Verdict.ALREADY_GONE, True, False),
         (207, Verdict.FAILED, True, True),
         (409, Verdict.FAILED, True, True),
@@ -108,7 +109,8 @@ async def test_each_status_maps_to_verdict(
     assert (result.verdict, result.retryable, result.of_target) == (verdict, retryable, of_target)
     assert (str(status) in result.error) == (verdict in {Verdict.FAILED, Verdict.ACCEPTED})
     assert result.again_in_s is None
-    assert [each.method for each in service.requests if each.method != "HEAD"] == ["DELETE"], "no redirect is followed"
+    changing = [each.method for each in service.requests if each.method not in {"HEAD", "OPTIONS"}]
+    assert changing == ["DELETE"], "no redirect is followed"
 
 
 @pytest.mark.parametrize(
@@ -170,6 +172,8 @@ def strict_service(
     async def answer(request: web.Request) -> web.Response:
         if request.method == "HEAD" and answers_anything:
             return web.Response()
+        if request.method == "OPTIONS":
+            return web.Response(headers={"Allow": "HEAD, DELETE"})
         if request.path not in there:
             return web.Response(status=404)
         if request.method == "DELETE":
@@ -197,6 +201,79 @@ async def test_catch_all_page_does_not_prove_existence(service: Service) -> None
     service.answer = strict_service(set(), answers_anything=True)
     async with http_handler(service.url) as handler:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.already_gone()
+
+
+@pytest.mark.parametrize("method", ["DELETE", "POST"])
+@pytest.mark.parametrize(
+    ("status", "allowed", "verdict"),
+    [
+        (404, "", Verdict.FAILED),  # a proxy without a route
+        (405, "", Verdict.FAILED),
+        (204, "", Verdict.FAILED),  # a proxy that answers browsers' preflights
+        (200, "GET,HEAD", Verdict.FAILED),  # another application
+        (200, "OPTIONS, POST, DELETE", Verdict.ALREADY_GONE),
+        (405, "GET", Verdict.ALREADY_GONE),
+    ],
+)
+async def test_i17_404_counts_only_from_a_route(service: Service, method, status, allowed, verdict) -> None:
+    async def answer(request: web.Request) -> web.StreamResponse:
+        if request.method == "OPTIONS":
+            return web.Response(status=status, headers={"Allow": allowed} if allowed else {})
+        return web.json_response({"message": "no Route matched"}, status=404)
+
+    service.answer = answer
+    async with http_handler(service.url, method=method) as handler:
+        result = await handler.clean(call_of(handler, ROW, attempt=2))
+    assert result.verdict is verdict
+    assert ("answer 204 or 410" in result.error) == (verdict is Verdict.FAILED)
+
+
+async def test_i17_route_that_returns_does_not_vouch_for_an_earlier_404(service: Service) -> None:
+    things = {"/rows/42"}
+
+    async def without_route(_request: web.Request) -> web.StreamResponse:
+        service.answer = strict_service(things)
+        return web.Response(status=404)
+
+    service.answer = without_route
+    async with http_handler(service.url) as handler:
+        assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
+    assert things == set()
+
+
+async def test_i8_request_is_not_repeated_after_the_claim(service: Service) -> None:
+    service.answer = strict_service(set())
+    async with http_handler(service.url) as handler:
+        call = replace(call_of(handler, ROW), still_leading=lambda: not service.requests)
+        assert (await handler.clean(call)).verdict is Verdict.FAILED
+    assert [each.method for each in service.requests] == ["DELETE", "HEAD", "OPTIONS"]
+
+
+@pytest.mark.parametrize(
+    ("status", "kind", "body", "verdict"),
+    [
+        (200, "text/html", b"<h1>Sign in</h1>", Verdict.FAILED),
+        (200, "text/plain", b"\n<!DOCTYPE html>", Verdict.FAILED),
+        (202, "text/html", b"<html>", Verdict.FAILED),
+        (410, "text/html", b"<html>", Verdict.FAILED),
+        (200, "text/html", b"ok", Verdict.DONE),
+        (200, "text/html", b"", Verdict.DONE),
+        (204, "text/html", b"", Verdict.DONE),
+        (200, "application/json", b'{"title": "<b>"}', Verdict.DONE),
+    ],
+)
+async def test_i17_web_page_is_no_success(service: Service, status, kind, body, verdict) -> None:
+    service.status, service.headers, service.body = status, {"Content-Type": kind}, body
+    async with http_handler(service.url) as handler:
+        assert (await handler.clean(call_of(handler, ROW))).verdict is verdict
+
+
+@pytest.mark.parametrize(("status", "verdict"), [(200, Verdict.DONE), (404, Verdict.ALREADY_GONE)])
+async def test_answer_header_is_evidence_enough(service: Service, status, verdict) -> None:
+    service.status, service.headers, service.body = status, {"X-Index": "1"}, b"<html>"
+    async with http_handler(service.url, answer_header="X-Index") as handler:
+        assert (await handler.clean(call_of(handler, ROW))).verdict is verdict
+    assert "OPTIONS" not in [each.method for each in service.requests]
 
 
 async def test_error_body_is_truncated_and_printable(service: Service) -> None:
