@@ -48,7 +48,8 @@ class Calls:
                 result = function(task)
                 if inspect.isawaitable(result):
                     result = self._await_blocking(result)
-                return tasks.build_clean_answer(task, result)
+                is_removed_value = isinstance(result, str | bytes | dict)  # as `rows.pop(key)` returns it
+                return tasks.build_clean_answer(task, None if is_removed_value else result)
         except BaseException as error:  # noqa: BLE001 - `advance` raises it
             if isinstance(error, Exception) and not isinstance(error, AssertionError):
                 return tasks.build_exception_answer(task, error)

@@ -5,10 +5,10 @@
 // - Whatever a function returns or throws becomes an answer that the API accepts.
 "use strict";
 
-const { ChildProcess } = require("node:child_process");
 const { isGeneratorObject } = require("node:util").types;
-const { DURATION, FLAG, checkOptions, isRecord } = require("./arguments");
+const { DURATION, FLAG, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, remainingMs } = require("./deadline");
+const { hasDeleted } = require("./results");
 const { UNPRINTABLE, emitWarning } = require("./text");
 
 const TEXT_CHARACTERS_MAX = 512; // of an identity, and of a reason; a longer reason is cut
@@ -82,29 +82,10 @@ class Task {
   }
 }
 
-/** As `spawn` and `spawnSync` return it. */
-function isFailedProcess(result) {
-  if (result instanceof ChildProcess) return result.exitCode !== 0;
-  return result?.pid !== undefined && result.signal !== undefined && result.status !== 0;
-}
-
-/** Recognise the failures that common libraries return and do not throw. */
-function throwFailure(result) {
-  for (const part of Array.isArray(result) ? result : []) {
-    const keys = isRecord(part) && Object.keys(part).join(); // those of `Promise.allSettled`, and not of a row
-    if (keys === "status,reason" && part.status === "rejected") throw part.reason;
-    throwFailure(keys === "status,value" ? part.value : part);
-  }
-  if (result instanceof Error) throw result;
-  if (result?.ok === false) throw new Error(`the function returned a failed response (status ${result.status})`);
-  if (isFailedProcess(result)) throw new Error("the function returned a process that has failed, or has not ended");
-}
-
 function cleaned(result, recorded, task) {
   if (recorded) return recorded;
   if (!task.mayProceed()) throw new Error("the function ended after its deadline");
-  throwFailure(result);
-  return answer([0, 0n, false].includes(result) ? "ALREADY_GONE" : "DONE");
+  return answer(hasDeleted(result) ? "DONE" : "ALREADY_GONE");
 }
 
 function observed(result, recorded) {

@@ -10,7 +10,6 @@ This module sends nothing. The `protocol` module does that.
 import asyncio
 import inspect
 import threading
-from asyncio.subprocess import Process
 from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -21,7 +20,6 @@ from functools import partial
 from itertools import starmap
 from numbers import Integral
 from queue import SimpleQueue
-from subprocess import CompletedProcess, Popen
 from typing import Any
 from uuid import UUID
 
@@ -31,6 +29,7 @@ from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
+from garbagetruck.client.worker.results import NoSuccessError, has_deleted
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -51,9 +50,10 @@ logger = get_client_logger("tasks")
 class Task:
     """One target that a worker's function must delete, or that its `observe` function must identify first.
 
-    The function can simply return when it has deleted the target, or return 0 or False if the target did not exist. An
-    exception counts as a failure, and the cleanup is retried. So does returning after the deadline, or returning an
-    error such as a failed HTTP response or process.
+    The function returns None, True or 1 when it has deleted the target, and False or 0 if the target did not exist. It
+    may also return a process that has exited with 0, an HTTP response with the status 200 or 204, or a list of such
+    values. Any other value counts as a failure, and the cleanup is retried. So does an exception, or returning after
+    the deadline.
 
     For any other outcome, call `already_gone`, `trashed`, `accepted`, `goes_on`, `not_yet`, `keep` or `failed`. The
     last of these calls replaces the function's return value, unless the function then raises an exception. Any thread
@@ -461,30 +461,11 @@ def _decide_clean_outcome(task: Task, result: object) -> TaskAnswer:
         return task.answer
     if not task.may_proceed():  # The function may have returned early because its time ran out.
         return build_failed_answer("the function returned after its deadline")
-    if problem := _describe_returned_failure(result):
-        return build_failed_answer(problem)
-    found_nothing = isinstance(result, int) and result == 0
-    outcome = worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE
-    return TaskAnswer(outcome=outcome)
-
-
-def _describe_returned_failure(result: object) -> str:
-    """Return an error message if `result` is a failure that a common library returns instead of raising, or else ""."""
-    if isinstance(result, Future | asyncio.Future) and result.done() and not result.cancelled():
-        return _describe_returned_failure(result.exception() or result.result())
-    if isinstance(result, Future) or inspect.isawaitable(result):
-        return "the function returned an unfinished future or awaitable; wait for its result before returning"
-    if isinstance(result, CompletedProcess | Popen | Process) and result.returncode != 0:
-        ending = "has not ended" if result.returncode is None else f"exited with {result.returncode}"
-        return f"the function returned a process that {ending}"
-    # The HTTP responses of requests and aiohttp have `ok`, and those of httpx have `is_success`.
-    if any(getattr(result, name, None) is False for name in ("ok", "is_success")):
-        return f"the function returned a {type(result).__name__} that reports a failure"
-    if isinstance(result, list | tuple | set):
-        return next(filter(None, map(_describe_returned_failure, result)), "")
-    if isinstance(result, BaseException):
-        return f"the function returned a {type(result).__name__}"
-    return ""
+    try:
+        is_deleted = has_deleted(result)
+    except NoSuccessError as error:
+        return build_failed_answer(str(error))
+    return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_DONE if is_deleted else worker_pb2.TASK_OUTCOME_ALREADY_GONE)
 
 
 def _build_observe_answer(task: Task, result: object) -> TaskAnswer:

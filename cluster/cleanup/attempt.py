@@ -554,7 +554,7 @@ class Attempt:
         """Return the error message for a `clean` call that raised, timed out or returned an invalid result."""
         match error:
             case None:
-                return f"the handler returned an invalid result: {result!r}"
+                return f"the handler returned {result!r}; it must return a CleanupResult, such as CleanupResult.done()"
             case _ if error is TIMED_OUT:
                 return f"timed out after {self.timeout_ms} ms"
             case Unanswered():

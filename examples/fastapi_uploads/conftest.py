@@ -46,7 +46,7 @@ def sqlite(garbagetruck_cluster, monkeypatch, tmp_path):
         with database.begin() as connection:
             if why := connection.scalar(text(statement["keep_if"]), values):
                 return task.keep(why)
-            return sum(connection.execute(text(step["sql"]), values).rowcount for step in statement["steps"])
+            return sum(connection.execute(text(step["sql"]), values).rowcount for step in statement["steps"]) > 0
 
     garbagetruck_cluster.handle("app", clean, may_keep=True)
     return database

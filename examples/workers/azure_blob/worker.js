@@ -35,7 +35,10 @@ async function remove(task) {
   try {
     // Without an ETag, the request would delete whatever has been written since.
     const options = { conditions: { ifMatch: task.identity }, abortSignal: task.signal };
-    if (task.identity) return await container.getBlobClient(task.path).delete(options);
+    if (task.identity) {
+      await container.getBlobClient(task.path).delete(options);
+      return;
+    }
   } catch (error) {
     if (![404, 412].includes(error.statusCode)) throw error;
   }

@@ -50,6 +50,14 @@ def test_function_runs_on_the_thread_of_the_test(cluster, truck):
     database.close()
 
 
+@pytest.mark.parametrize(("result", "cleaned"), [(768, []), (object(), []), ("a popped value", ["a"])])
+def test_i13_only_documented_results_count(cluster, truck, result, cleaned):
+    cluster.handle("rows", lambda task: result, attempts=1)
+    orphan(truck, "a", "rows:id=7")
+    cluster.advance("2s")
+    assert cluster.cleaned == cleaned
+
+
 async def test_async_function_runs_on_the_loop_of_the_test(cluster, truck):
     loops = []
 

@@ -1,6 +1,7 @@
 """What a worker's functions return or raise becomes the right answer."""
 
 import asyncio
+import os
 import sys
 import threading
 import uuid
@@ -73,7 +74,12 @@ class Unprintable(Exception):
     [
         (lambda task: None, "done"),
         (lambda task: 1, "done"),
-        (lambda task: "", "done"),
+        (lambda task: True, "done"),
+        *[(lambda task, value=value: value, "failed") for value in ("", "error", b"", 768, 2, -9, 1.0, {}, object())],
+        (lambda task: [1, 256], "failed"),
+        (lambda task: [0, False], "already_gone"),
+        (lambda task: iter([None]), "failed"),
+        (lambda task: raising, "failed"),
         (lambda task: 0, "already_gone"),
         (lambda task: False, "already_gone"),
         (lambda task: later(1), "done"),
@@ -96,7 +102,11 @@ class Unprintable(Exception):
         (lambda task: namedtuple("Result", "ok")(ok=False), "failed"),  # noqa: PYI024
         (lambda task: [Future()], "failed"),
         (lambda task: map(print, "a"), "failed"),
-        (lambda task: SimpleNamespace(ok=True), "done"),
+        (lambda task: SimpleNamespace(ok=True, status=204), "done"),
+        (lambda task: SimpleNamespace(is_success=True, status_code=200, history=[]), "done"),
+        (lambda task: SimpleNamespace(ok=True, status_code=200, history=["a redirect"]), "failed"),
+        (lambda task: SimpleNamespace(ok=True, status_code=202), "failed"),
+        (lambda task: SimpleNamespace(ok=True, status_code=302), "failed"),
         (lambda task: SimpleNamespace(ok=False), "failed"),
         (lambda task: SimpleNamespace(is_success=False), "failed"),
         (lambda task: OSError("returned"), "failed"),
@@ -112,6 +122,18 @@ class Unprintable(Exception):
 )
 async def test_function_result_decides_answer(threads, function, expected):
     assert outcome(await call_clean_function(function, threads, Task(path="a"))) == expected
+
+
+async def test_i13_exit_code_fails_with_a_remedy(threads):
+    answer = await call_clean_function(lambda task: os.system("exit 3"), threads, Task(path="a"))  # noqa: S605, S607
+    assert outcome(answer) == "failed"
+    assert "returned 768, which may be an exit code; raise" in answer.reason
+
+
+async def test_returned_text_is_not_quoted(threads):
+    answer = await call_clean_function(lambda task: "hunter2", threads, Task(path="a"))
+    assert "of the type str; return None or True" in answer.reason
+    assert "hunter2" not in answer.reason
 
 
 async def test_a_failure_carries_its_details(threads):
