@@ -30,7 +30,7 @@ from garbagetruck.client.connection.caller import (
     to_read_consistency,
     to_seconds,
 )
-from garbagetruck.client.connection.coalescing import ACQUIRE, RELEASE, RENEW, Acquired, send
+from garbagetruck.client.connection.coalescing import ACQUIRE, RELEASE, RENEW, Acquired, Options, send
 from garbagetruck.client.connection.connection import Reply, choose_error_to_raise, parse_batch_item_errors
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -861,8 +861,11 @@ class LeaseCalls(Service):
         keep_resource: bool,
         moved_away: bool = False,
         kept_as: bool = False,
+        lease_stays: bool = False,
     ) -> None:
-        options = (("keep_resource", keep_resource), ("moved_away", moved_away), ("kept_as", kept_as))
+        options: Options = (("keep_resource", keep_resource), ("moved_away", moved_away), ("kept_as", kept_as))
+        if lease_stays:
+            options += (("lease_stays", True),)
         await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
 
     async def release_many(
@@ -874,6 +877,7 @@ class LeaseCalls(Service):
         on_behalf: bool = False,
         reason: str = "",
         is_own: bool = False,
+        lease_stays: bool = False,
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
         """Release a batch of leases.
 
@@ -885,6 +889,7 @@ class LeaseCalls(Service):
             lease_pb2.BatchReleaseRequest,
             lease_ids=ids,
             keep_resource=keep_resource,
+            lease_stays=lease_stays,
             on_behalf=on_behalf,
             reason=reason,
             actor=user_at_host() if on_behalf and not is_own else "",

@@ -17,14 +17,17 @@ const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 const { forgetKeep, keepsRepeated, noteKeep, repetitionOf } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
+const { endsWithin } = require("./postponed");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat
+const REMAINDER_WAIT_MS = 1000; // how long the end of a block waits for the release of a lease that has kept
 const CALLS_AT_ONCE_MAX = 32;
-const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
+const NOT_ABOUT_THE_LEASE = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
+const ABOUT_THE_SESSION = /^(SESSION_.*|REQUEST_TOO_OLD)$/;
 const MAY_PASS = /^(QUOTA_EXCEEDED|(MEMORY|STORAGE)_LOW|RESOURCE_BEING_CLEANED)$/;
 const REFUSES_CLEANUP = /^(CLEANUP_CONFLICT|INVALID_ARGUMENT|UNKNOWN_HANDLER)$/;
 
@@ -49,6 +52,8 @@ class Heartbeat {
    * `leaving`: a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
    * `incarnation`: the header of the last answer that knew the lease. `sending`: its Release calls in flight.
    * `mayBeCleaned`: a release without a keep may have been applied, so the lease must not be acquired again.
+   * `keepLeaseId`: the lease has kept its resource under this id, and stays only so that an erasure waits for its block
+   * (I20). It has no cleanup any more (I14), and its loss is no error. `mayHaveKept`: such a keep has not been refused.
    */
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
@@ -153,6 +158,18 @@ class Heartbeat {
     }
   }
 
+  /** End a block whose lease has kept its resource. Unless that succeeds at once, it is left to the heartbeat. */
+  async leaveKept(key) {
+    const lease = this.#leases.get(key);
+    if (!lease) return;
+    lease.isBlock = false;
+    lease.unused = true;
+    if (this.#isStopped || outage().isSuspected || !this.#remainingMs) return;
+    // This repeats the keep, in case a restore has lost it.
+    const how = { keepResource: lease.record.id === lease.keepLeaseId, timeoutMs: REMAINDER_WAIT_MS };
+    await endsWithin(this.#release(key, how), REMAINDER_WAIT_MS).catch(() => {});
+  }
+
   /** Release a block's lease now, or after an outage for which the program does not want to wait. */
   async #releaseSoon({ key, request }, how) {
     const release = async () => {
@@ -166,7 +183,8 @@ class Heartbeat {
   /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */
   async confirmLeasesOf(ticket) {
     if (this.#remainingMs) return;
-    const isNeeded = (lease) => lease.request.ticket === ticket && (lease.isBlock || lease.keeping);
+    const isInUse = (lease) => (lease.isBlock || lease.keeping) && !lease.keepLeaseId;
+    const isNeeded = (lease) => lease.request.ticket === ticket && isInUse(lease);
     const needed = [...this.#leases.values()].filter(isNeeded);
     if (!needed.length) return;
     await this.beatNow().catch((error) => {
@@ -277,10 +295,11 @@ class Heartbeat {
     lease.releases.add(releasing);
     try {
       await releasing;
-      this.#leases.delete(key);
-      const { resource, holder } = lease.record;
-      if (keepResource) noteKeep(resource, { ...repetitionOf(lease), holder }, incarnation);
-      this.#released.set(lease.record.id, Boolean(keepResource));
+      const { id, resource, holder } = lease.record;
+      if (keepResource && !lease.keepLeaseId) noteKeep(resource, { ...repetitionOf(lease), holder }, incarnation);
+      if (how.leaseStays) this.#noteStay(lease);
+      else this.#leases.delete(key);
+      this.#released.set(id, Boolean(keepResource) || id === lease.keepLeaseId);
       if (this.#released.size > RELEASES_REMEMBERED_MAX) this.#released.delete(this.#released.keys().next().value);
     } catch (error) {
       lease.unused ||= !keepResource;
@@ -291,14 +310,25 @@ class Heartbeat {
     }
   }
 
-  async #sendRelease(lease, { keepResource, movedAway, keptAs, timeoutMs }) {
+  /** The lease has kept its resource, and goes on until its block ends. */
+  #noteStay(lease) {
+    const { resource, labels, ticket } = lease.request;
+    lease.request = { resource, labels, ticket };
+    lease.keepLeaseId = lease.record.id;
+    lease.leaving = false;
+  }
+
+  async #sendRelease(lease, { keepResource, leaseStays, movedAway, keptAs, timeoutMs }) {
+    const request = { leaseId: lease.record.id, keepResource, leaseStays, movedAway, keptAs };
     const wasLeaving = lease.leaving;
     lease.leaving = true;
+    lease.mayHaveKept ||= leaseStays;
     lease.sending++;
     try {
-      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway, keptAs }, timeoutMs);
+      await call("LeaseService.Release", request, timeoutMs);
     } catch (error) {
       lease.leaving = wasLeaving || mayHaveApplied(error);
+      lease.mayHaveKept &&= error.kind !== "refused";
       lease.mayBeCleaned ||= mayHaveApplied(error) && !keepResource; // after a keep, it is either kept or still leased
       this.#mayCountOthers ||= mayHaveApplied(error);
       this.#mayLackLeases ||= follows(this.#incarnation, lease.incarnation); // the recovery has skipped this lease
@@ -450,8 +480,14 @@ class Heartbeat {
   /** The restored cluster refuses to release a lease that it lacks or has ended. That is harmless. */
   async #repeatReleases() {
     this.#leaked.noteRestore();
+    const stays = (lease) => lease.keepLeaseId === lease.record.id;
+    const staying = new Set([...this.#leases.values()].filter(stays).map((lease) => lease.keepLeaseId));
+    for (const leaseIds of chunks([...staying])) {
+      await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource: true, leaseStays: true });
+    }
+    const ended = [...this.#released.keys()].filter((id) => !staying.has(id));
     for (const keepResource of [true, false]) {
-      const ids = [...this.#released.keys()].filter((id) => this.#released.get(id) === keepResource);
+      const ids = ended.filter((id) => this.#released.get(id) === keepResource);
       for (const leaseIds of chunks(ids)) await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource });
     }
   }
@@ -475,7 +511,8 @@ class Heartbeat {
         const isOfEarlierSession = lease.record.sessionId !== this.#record.id;
         const isLostInRestore = isUnknown && follows(message.header, lease.incarnation);
         if (isLostInRestore && lease.sending) continue; // the release may still succeed; if not, it asks for a recovery
-        if (isLostInRestore && (!lease.mayBeCleaned || lease.keeping)) {
+        if (lease.keepLeaseId && lease.unused) this.#lose(lease, error.message);
+        else if (isLostInRestore && (!lease.mayBeCleaned || lease.keeping)) {
           missing.push(() => this.#acquireAnew(lease));
         } else if (!lease.unused && (this.#isResumable(error) || (this.#resume && isUnknown && isOfEarlierSession))) {
           missing.push(() => this.#takeBack(lease));
@@ -516,7 +553,9 @@ class Heartbeat {
     try {
       ({ record, incarnation } = await this.#acquire(request, this.#timeoutMs));
     } catch (error) {
-      if (error.kind !== "refused" || NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
+      if (error.kind !== "refused" || ABOUT_THE_SESSION.test(error.reason)) throw error;
+      if (lease.keepLeaseId) return this.#lose(lease, error.message); // the other leases must not wait for it
+      if (NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
       const { cleanup, cleanups, ...bare } = request;
       const dropped = cleanup || cleanups ? "cleanup" : request.graceMs !== undefined && "grace";
       if (this.#resume && dropped && REFUSES_CLEANUP.test(error.reason)) {
@@ -524,6 +563,7 @@ class Heartbeat {
         return this.#replace(lease, dropped === "grace" ? { ...bare, graceMs: undefined } : bare, why);
       }
       if (this.#resume && !isFinal(error)) throw error;
+      if (lease.mayHaveKept) return; // that may be why the resource is not tracked; the keep's next attempt finds out
       return this.#lose(lease, `${why}: ${error.message}`);
     }
     if (!this.#leases.has(lease.key)) return this.#leaked.addLease(record.id);

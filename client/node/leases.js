@@ -276,14 +276,22 @@ async function keepAndLeave(lease, how) {
   await ending;
 }
 
-/** Keep the thing of a block, which is at `place`. */
-const keepThing = (lease, place) => endInSession(states.get(lease), "release", { keepResource: true, place });
+/** Keep the thing of a block, which is at `place`. For the program that ends the lease, but not on the cluster. */
+function keepThing(lease, place) {
+  return endInSession(states.get(lease), "release", { keepResource: true, leaseStays: true, place });
+}
+
+/** End what `keepThing` has left of a block's lease. The thing is kept, so this never fails. */
+async function leaveKept(lease) {
+  const { thread, session, key, isKept } = states.get(lease);
+  if (isKept) await thread.run("session", [session.key, "leaveKept", key]).catch(() => {});
+}
 
 /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
 async function endInSession(state, command, how) {
   const run = (asked, note) => state.thread.run("session", [state.session.key, command, state.key, asked], note);
   if (!how.keepResource) return void (await run(how, () => state.end()).finally(() => state.end()));
-  const asked = state.resume ? { keepResource: true, place: how.place } : how;
+  const asked = state.resume ? { keepResource: true, leaseStays: how.leaseStays, place: how.place } : how;
   state.keeping ??= run(asked, () => ((state.isKept = true), state.end())).finally(() => (state.keeping = undefined));
   await confirmed(state.keeping, state.resume ? how.timeoutMs : undefined, JSON.stringify(state.record.resource));
 }
@@ -355,6 +363,6 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
-  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, keepThing, leave, letProcessEnd,
-  openSession, release, renew,
+  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, keepThing, leave, leaveKept,
+  letProcessEnd, openSession, release, renew,
 };

@@ -9,7 +9,7 @@ const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver } = require("./error");
-const { acquireIn, beatNow, leave, openSession } = require("./leases");
+const { acquireIn, beatNow, leave, leaveKept, openSession } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { shared } = require("./sharing");
@@ -369,13 +369,13 @@ class Leasing {
     }
   }
 
-  /** End the leases of a block, except those that a keep or a loss has ended. */
+  /** End the leases of a block, except those that a loss has ended. */
   async #endLeases(block) {
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
     const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
     const end = (each) => leave(each, each === block.lease ? moved : {});
-    const results = await Promise.allSettled(held.map(end));
+    const results = await Promise.allSettled([...held.map(end), ...block.leases.map(leaveKept)]);
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

@@ -1,6 +1,6 @@
 // The blocks of `tempDir`, `tempFile` and `use`: leases for programs that know only paths and URLs.
 //
-// - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
+// - A keep goes through the block's own lease, which stays until the block ends, so that an erasure waits for it (I20).
 // - A ticket ends only at the program's word, and before that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
 // - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).

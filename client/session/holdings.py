@@ -5,10 +5,11 @@
 - A keep first syncs the lease's files (I21).
 - A keep continues if its caller is cancelled. With `resume`, the keep is retried until the cluster answers.
 - If an erasure refuses the keep of a block, the lease ends with the block, because the erasure waits for it (I20).
+- A keep within a block leaves a *remainder* of the lease until the block ends, so that an erasure waits (I20).
 """
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
+from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, override
@@ -34,6 +35,8 @@ from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 from garbagetruck.v1.temporary_pb2 import Place
 
 KEEP_RETRY_S_MAX = 1.0
+REMAINDER_WAIT_S = 1.0
+"""How long the end of a block waits for the release of a lease that has kept its resource."""
 
 logger = get_client_logger("holdings")
 
@@ -169,7 +172,7 @@ class Holdings:
     def _on_keep_done(self, task: asyncio.Task[None]) -> None:
         tracked = self._keeps.pop(task)
         failure = None if task.cancelled() else task.exception()
-        if tracked.has_block_ended and is_being_erased(failure):
+        if tracked.has_block_ended and (tracked.remainder or is_being_erased(failure)):
             self.release_with_next_heartbeat(tracked)
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
@@ -233,6 +236,8 @@ class Holdings:
         The release is postponed if the program should not have to wait until the cluster is available again.
         """
         if tracked.lease.lost.is_given_back:
+            if tracked.remainder:
+                await self._release_remainder(tracked.remainder)
             return
         connection = self._caller.connection
         wait = None
@@ -244,8 +249,20 @@ class Holdings:
             partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
         )
 
+    async def _release_remainder(self, remainder: TrackedLease) -> None:
+        """Release what a keep has left of a block's lease. Unless that succeeds at once, leave it to a heartbeat."""
+        is_reachable = not (self._caller.connection.outage.is_suspected or remainder.lease.in_doubt)
+        try:
+            if is_reachable and not self._state.is_over:
+                with suppress(GarbageTruckError):
+                    await self._registration.release_remainder(remainder, REMAINDER_WAIT_S)
+        finally:
+            if remainder.lease.id in self._state.tracked:
+                self.release_with_next_heartbeat(remainder)
+
     def release_with_next_heartbeat(self, tracked: TrackedLease) -> None:
         """End a block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
+        tracked = tracked.remainder or tracked
         tracked.in_block = False
         tracked.apply_event(Event.RELEASE_DELEGATED)
         self._state.request_heartbeat()
@@ -313,6 +330,11 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def has_crashed(self) -> bool:
         return self._holdings.has_crashed
 
+    @property
+    def has_kept(self) -> bool:
+        """True if the cluster has confirmed a keep within the block, even if its caller had stopped waiting."""
+        return self._tracked.remainder is not None
+
     def abandon(self) -> None:
         """Have a heartbeat release the lease of a block whose body will not run. This is thread-safe."""
         self._holdings.abandon(self._tracked)
@@ -341,6 +363,10 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         If the file is made permanent and a restore loses that, the client needs the location to send the keep again.
         """
         self._tracked.place = place
+
+    def stay_after_keep(self) -> None:
+        """Make a keep leave the lease on the cluster until the block ends."""
+        self._tracked.stays_after_keep = True
 
     def record_file_moved_or_removed(self, *, kept_as: bool) -> None:
         """Record that the program has renamed or removed the file, so that the release reports it.

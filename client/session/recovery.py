@@ -54,7 +54,8 @@ from garbagetruck.v1 import lease_pb2
 
 CONCURRENT_READS_MAX = 32
 
-UNRELATED_REFUSALS = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
+SESSION_REFUSALS = (RequestTooOld, SessionEnded, SessionNotFound)
+UNRELATED_REFUSALS = (*SESSION_REFUSALS, PermissionDenied, Unauthenticated)
 """The errors of an acquire that concern the session or the client, and not the particular lease.
 
 After such an error, the recovery of all the session's leases is retried.
@@ -196,9 +197,15 @@ class Recovery:
         """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""
         if isinstance(error, OutcomeUnknown):
             self.leaked.record_unknown_acquires(item.request_id)
+        if tracked.keep_lease_id and isinstance(error, Refused) and not isinstance(error, SESSION_REFUSALS):
+            mark_lease_lost(tracked, error.message)  # Its file is kept, so the other leases must not wait for it.
+            return None
         asked = choose_retry_request_or_loss_reason(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
         if isinstance(asked, str):
-            mark_lease_lost(tracked, asked)
+            # An unanswered keep may be why the resource is no longer tracked. Its next attempt finds that out.
+            may_have_kept = tracked.stays_after_keep and tracked.leaving and tracked.wish is Wish.KEEP
+            if not may_have_kept:
+                mark_lease_lost(tracked, asked)
             return None
         if tracked.asked.cleanup and not asked.cleanup and "kept_by" not in error.metadata:
             logger.warning("%r is leased again without its cleanup: %s", tracked.lease.resource, error.message)
@@ -275,8 +282,9 @@ def choose_retry_request_or_loss_reason(
 
 
 def mark_lease_lost(tracked: TrackedLease, reason: str) -> None:
-    """Mark a single lease as lost while its session continues, and log a warning."""
+    """Mark a single lease as lost while its session continues, and log a warning unless it has kept."""
     lease = tracked.lease
-    logger.warning("the lease on %r is lost: %s", lease.resource, reason)
+    if not tracked.keep_lease_id:
+        logger.warning("the lease on %r is lost: %s", lease.resource, reason)
     lease.described.record = replace(lease.record, state=LeaseState.EXPIRED)
     lease.lost.set(reason)

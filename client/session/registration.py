@@ -194,8 +194,11 @@ class Registration:
         The restored cluster refuses a release if it does not know the lease or has already ended it. That is harmless.
         """
         self._recovery.leaked.requeue_releases_after_restore()
+        staying = {each.keep_lease_id for each in self._state.tracked.values() if each.keep_lease_id == each.lease.id}
+        for ids in batched(sorted(staying), BATCH_ITEMS_MAX):
+            await self._lease_calls.release_many(ids, self.call_timeout_s(), keep_resource=True, lease_stays=True)
         for keeps in (True, False):
-            lease_ids = [each for each, kept in self._released if kept is keeps]
+            lease_ids = [each for each, kept in self._released if kept is keeps and each not in staying]
             for ids in batched(lease_ids, BATCH_ITEMS_MAX):
                 await self._lease_calls.release_many(ids, self.call_timeout_s(), keep_resource=keeps)
 
@@ -497,6 +500,19 @@ class Registration:
             asked = tracked.asked
             kept = Kept(self.holder, lease.fencing_token, lease.id, asked.cleanup, asked.ticket, tracked.place)
             self._leases.keeps.remember((self._caller.namespace, lease.resource), kept, incarnation)
+            if tracked.stays_after_keep:
+                tracked.remainder = tracked.remainder or tracked.build_remainder()
+                self._state.tracked[tracked.remainder.lease.id] = tracked.remainder
+
+    async def release_remainder(self, remainder: TrackedLease, timeout: float) -> None:
+        """Release a lease that has kept its resource. This repeats the keep, in case a restore has lost it (I14)."""
+        lease_id = remainder.lease.id
+        has_kept = lease_id == remainder.keep_lease_id
+        remainder.leaving = True
+        with self._tracking_lease_change():
+            await self._lease_calls.release(lease_id, timeout, keep_resource=has_kept)
+        if remainder.lease.id == lease_id:
+            self._record_release(remainder, kept=has_kept)
 
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_protected: bool, keep_resource: bool
@@ -515,6 +531,7 @@ class Registration:
                     keep_resource=keep_resource,
                     moved_away=tracked.moved_away,
                     kept_as=tracked.kept_as,
+                    lease_stays=keep_resource and tracked.stays_after_keep,
                 )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_reacquire_before_release(

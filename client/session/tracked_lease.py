@@ -4,11 +4,11 @@ This module makes no calls.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from garbagetruck.client.connection.connection import UNKNOWN_INCARNATION, Incarnation
-from garbagetruck.client.lease import Lease
+from garbagetruck.client.lease import Described, Lease, Lost
 from garbagetruck.client.records.leases import LeaseRequest, LeaseState
 from garbagetruck.v1.temporary_pb2 import Place
 
@@ -120,6 +120,28 @@ class TrackedLease:
 
     The program waits only briefly for its release.
     """
+
+    stays_after_keep: bool = False
+    """True if a keep must not end the lease on the cluster, because its block goes on."""
+    remainder: TrackedLease | None = None
+    """The record of the same lease after such a keep. For the program, the keep has ended the lease."""
+    keep_lease_id: str = ""
+    """In a remainder, the id of the lease that has kept. The remainder's own id changes if it is acquired again.
+
+    A remainder only makes an erasure wait for its block (I20). It has no cleanup (I14), and its loss is no error.
+    """
+
+    def build_remainder(self) -> TrackedLease:
+        """Return the record that goes on after this lease has kept its resource."""
+        lease = self.lease
+        remainder = TrackedLease(
+            replace(self.asked, cleanup=None, grace=None),
+            in_block=True,
+            incarnation=self.incarnation,
+            keep_lease_id=lease.id,
+        )
+        remainder.lease = Lease(Described(lease.record), lease.deadline, Lost(lease.deadline))
+        return remainder
 
     def apply_event(self, event: Event) -> None:
         self.wish = WISHES[event].get(self.wish, self.wish)

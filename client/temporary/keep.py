@@ -1,7 +1,7 @@
 """The steps of `Temporary.keep`, which makes a thing permanent under its current name.
 
-`keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14). A thing
-without a lease is kept by its path. Nothing is kept before it is on the disk (I21).
+`keep` goes through the block's own lease, which stays until the block ends, so that an erasure waits for it (I20). A
+thing without a lease is kept by its path. Nothing is kept before it is on the disk (I21).
 """
 
 import asyncio
@@ -49,17 +49,19 @@ async def complete(block: BlockState) -> None:
 
 async def _make_permanent(block: BlockState, timeout: float | None) -> None:
     """Have the cluster record the keep. This runs on the client's thread."""
-    if block.is_kept:
+    if block.is_kept or (block.lease_block is not None and block.lease_block.has_kept):
         return
     place = block.place
     if block.lease_block is not None:
         block.lease_block.record_file_location(place)
-        await _release_lease_and_keep(block, block.lease_block.lease, timeout)
+        if block.is_open:
+            block.lease_block.stay_after_keep()
+        await _keep_by_lease(block, block.lease_block.lease, timeout)
     elif place.root or place.mount:
         await block.leasing.keep(place, block.ticket, timeout)
 
 
-async def _release_lease_and_keep(block: BlockState, lease: Lease, timeout: float | None) -> None:
+async def _keep_by_lease(block: BlockState, lease: Lease, timeout: float | None) -> None:
     if lease.lost.is_set():
         raise lease.loss()
     try:

@@ -326,6 +326,8 @@ async def _release_leases(
             operation = replace(operation, unanswered=True)
     elif request.moved_away:
         operation = replace(operation, moved_away=True, kept_as=request.kept_as)
+    elif request.keep_resource and request.lease_stays:
+        operation = _let_leases_stay(call, operation)
     unsafe = (
         await _refuse_keeps_in_contested_roots(call, ids)
         if request.keep_resource and places.roots_of_other_clusters(call)
@@ -335,6 +337,12 @@ async def _release_leases(
     if request.keep_resource and outcome.refusals:
         outcome = marked_things.reword_refused_keeps(outcome)
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
+
+
+def _let_leases_stay(call: Call, keep: ReleaseLeases) -> ReleaseLeases:
+    """Return the keep with `lease_stays`, or unchanged if a member could not read that. It must keep in any case."""
+    staying = replace(keep, lease_stays=True)
+    return keep if call.node.machine.check_feature_level((staying,)) else staying
 
 
 async def _refuse_keeps_in_contested_roots(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:

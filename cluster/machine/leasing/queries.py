@@ -73,8 +73,7 @@ class LeaseQueries(StateReader):
         `token` is the fencing token of that request. If the resource was made permanent by releasing a lease, it is the
         token of that lease.
         """
-        lease = self.lease(lease_id, self._state.clock_ms)
-        return target_keeps.was_keep_lost_in_restore(self._state, token, lease, key)
+        return target_keeps.was_keep_lost_in_restore(self._state, token, lease_id, key)
 
     def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
         """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""

@@ -2,13 +2,16 @@
 
 A release with `keep_resource` makes the resource permanent. Without `Features.keep_while_in_use`, this is allowed only
 for the resource's last lease, and only if the resource has no hold.
+
+With `lease_stays`, the lease does not end, so that an erasure still waits for its holder (I20). Such a lease keeps only
+once: a later request to keep succeeds without keeping, even if the lease has expired, or the keep was taken back (I6).
 """
 
 from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import erasure_marks, holders
+from garbagetruck.cluster.machine import erasure_marks, holders, resources
 from garbagetruck.cluster.machine.leasing import comebacks, lease_ends, renewing, views
-from garbagetruck.cluster.machine.records import Cause, EndedLease, EndReason, Lease, Why, endings, sentences
+from garbagetruck.cluster.machine.records import Cause, EndedLease, EndReason, Lease, LeaseKeep, Why, endings, sentences
 from garbagetruck.cluster.machine.records.operations import ReleaseHolder, ReleaseLeases
 from garbagetruck.cluster.machine.records.outcomes import LeasesReleased, Reason, Refused
 from garbagetruck.cluster.machine.records.sentences import NOTHING
@@ -40,18 +43,22 @@ def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
 def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
     """Release one lease. Return None on success, or the refusal."""
     lease = state.leases.rows.get(lease_id)
+    has_kept = operation.keep_resource and _has_kept(state, operation.namespace, lease_id)
     if (
         lease is None
         or lease.namespace != operation.namespace
         or (lease.session_id and views.has_session_ended(state, lease))
     ):
-        ended = state.ended_leases.get(lease_id)
-        if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
-            # Releasing is idempotent, unless the repeated request adds `keep_resource`.
-            return _check_repeated_release(state, ended, keep=operation.keep_resource)
-        return views.build_ended_lease_refusal(state, lease_id, operation.namespace)
+        return None if has_kept else _check_release_of_ended_lease(state, lease_id, operation)
+    if has_kept:
+        if not operation.lease_stays:
+            _end_as_released(state, lease, operation, EndReason.KEPT)
+        return None
     if operation.keep_resource and state.erasures.rows and (refusal := erasure_marks.check_lease(state, lease)):
         return refusal
+    if operation.lease_stays:
+        _keep_without_ending(state, lease)
+        return None
     if operation.keep_resource and not state.features.keep_while_in_use:
         if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
@@ -62,6 +69,26 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
     reason = EndReason.KEPT if operation.keep_resource and state.features.lease_history else EndReason.RELEASED
     _end_as_released(state, lease, operation, reason, keep=operation.keep_resource)
     return None
+
+
+def _has_kept(state: State, namespace: str, lease_id: str) -> bool:
+    """Return True if this lease has made its resource permanent without ending."""
+    keep = state.lease_keeps.get(lease_id)
+    return keep is not None and keep.namespace == namespace
+
+
+def _keep_without_ending(state: State, lease: Lease) -> None:
+    resources.keep_under_lease(state, lease)
+    keep = LeaseKeep(lease.id, lease.namespace, state.clock_ms)
+    state.lease_keeps.put_and_evict(lease.id, keep, state.bounds.ended_leases_max)
+
+
+def _check_release_of_ended_lease(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
+    """Return a refusal, unless the request repeats a release. It may not add `keep_resource` to that."""
+    ended = state.ended_leases.get(lease_id)
+    if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
+        return _check_repeated_release(state, ended, keep=operation.keep_resource)
+    return views.build_ended_lease_refusal(state, lease_id, operation.namespace)
 
 
 def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:

@@ -12,6 +12,7 @@ Invariants:
 """
 
 from garbagetruck.cluster.machine import erasure_marks, holders, keeping, lost_writes, resources, targets
+from garbagetruck.cluster.machine.leasing import views
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     Cause,
@@ -24,7 +25,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
-from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, TargetKept
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.state import State
 
 
@@ -103,16 +104,19 @@ def _keep_owning_resource(state: State, operation: KeepTarget, owner: Resource) 
     return token
 
 
-def was_keep_lost_in_restore(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
+def was_keep_lost_in_restore(state: State, token: int, lease_id: str, key: ResourceKey) -> bool:
     """Return True if a keep was lost because the cluster was restored from a backup that did not contain it.
 
     `token` is the fencing token of the keep. If the keep was part of releasing a lease, it is that lease's token, and
-    `lease` is the lease. `lease` is None if the state has no record of it.
+    `lease_id` is its id.
     """
     later_restores = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
     restore = next(later_restores, None)
     if restore is None:
         return False
+    if (keep := state.lease_keeps.get(lease_id)) is not None:
+        return keep.kept_ms >= restore.clock_ms
+    lease = views.find_lease(state, lease_id, state.clock_ms)
     if lease is None:
         # The lease's record may have been evicted. If its resource still awaits a cleanup, the keep was not applied.
         resource = state.resources.get(key)

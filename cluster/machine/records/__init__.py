@@ -86,7 +86,7 @@ from garbagetruck.cluster.machine.records.cleanups import (
 from garbagetruck.cluster.machine.records.comebacks import Absence, Admission, Returning
 from garbagetruck.cluster.machine.records.erasures import PLACE_ENDED_HOLD, EndedErasure, Erasure, ErasureEnd
 from garbagetruck.cluster.machine.records.events import Chronicle, Event, EventType, TimeNote
-from garbagetruck.cluster.machine.records.keeps import KeepBlock, Keeping, Kept, Reading, RecentKeep
+from garbagetruck.cluster.machine.records.keeps import KeepBlock, Keeping, Kept, LeaseKeep, Reading, RecentKeep
 from garbagetruck.cluster.machine.records.keys import (
     INCARNATION_MAX,
     TOKEN_COUNTER_BITS,
@@ -230,6 +230,7 @@ __all__ = [
     "KeepBlock",
     "Keeping",
     "Kept",
+    "LeaseKeep",
     "Labels",
     "Lapse",
     "LateAttempt",

@@ -104,6 +104,7 @@ FORMS = (
     Form(24, 9, op.ReleaseLeases, "unanswered", on_behalf=True),
     Form(125, 10, op.ReleaseLeases, "keep_resource", moved_away=True),
     Form(135, 11, op.ReleaseLeases, "keep_resource", moved_away=True, kept_as=True),
+    Form(195, 14, op.ReleaseLeases, "keep_resource", lease_stays=True),
     Form(120, 10, op.KeepTarget, "is_repeat"),
     Form(136, 11, op.KeepTarget, "labels"),
     Form(199, 14, op.NoteCopy, "lease_id"),

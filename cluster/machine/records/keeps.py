@@ -18,6 +18,18 @@ class Kept(Record, frozen=True):
     kept_ms: int
 
 
+class LeaseKeep(Record, frozen=True):
+    """Records that a lease has made its resource permanent without ending. Added in feature level 14.
+
+    A lease keeps only once, however it ends later. So this record outlasts the lease, as that of its end does.
+    """
+
+    id: str
+    """The lease's id."""
+    namespace: str
+    kept_ms: int
+
+
 class Keeping(Record, frozen=True):
     """The memory budget for remembering keeps, and how many keeps were forgotten to stay within it.
 

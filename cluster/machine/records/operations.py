@@ -257,6 +257,8 @@ class ReleaseLeases(Entry, frozen=True):
     """True if the holder has seen that the target of each lease's resource has been renamed or removed."""
     kept_as: bool = False
     """True if the holder has renamed each lease's target to a kept name. Set only with `moved_away`."""
+    lease_stays: bool = False
+    """True if the leases make their resources permanent, but do not end. Set only with `keep_resource`."""
 
 
 class NoteCopy(Entry, frozen=True):

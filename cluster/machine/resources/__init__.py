@@ -24,7 +24,7 @@ Every change of a resource goes through `state/transitions.py`. The stored recor
 
 from garbagetruck.cluster.machine.resources.attaching import attach_lease
 from garbagetruck.cluster.machine.resources.checks import being_cleaned_refusal, check_acquire, check_new_resource
-from garbagetruck.cluster.machine.resources.detaching import detach_lease, make_orphan_due, mark_permanent
+from garbagetruck.cluster.machine.resources.detaching import detach_lease, keep_under_lease, make_orphan_due, mark_permanent
 from garbagetruck.cluster.machine.resources.grace import apply_new_minimum_grace, end_grace, grace_ends_ms
 from garbagetruck.cluster.machine.resources.holding import place_hold, remove_expired_holds, remove_hold
 from garbagetruck.cluster.machine.resources.protections import (
@@ -59,6 +59,7 @@ __all__ = [
     "end_grace",
     "apply_new_minimum_grace",
     # A resource is kept, or is removed without its cleanups.
+    "keep_under_lease",
     "mark_permanent",
     "forget",
     "forget_kept_resource",

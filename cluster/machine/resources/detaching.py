@@ -33,10 +33,8 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
         return
     if (end.expired or end.relied_until_ms) and state.features.erasures:
         resource = erasure_marks.note_end_of_lease(state, resource, lease, end)
-    if keep and resource.only_protects:
-        resource = transitions.set_only_protects(state, resource, only_protects=False)
-    if keep and resource.holds and state.features.lockouts:
-        resource = holders.on_resource_kept(state, resource, lease.holder)
+    if keep:
+        resource = _prepare_for_keep(state, resource, lease)
     if end.expired:
         resource = brakes.copy_with_expiry_recorded(state, resource, lease)
     is_last = resource.leases == (lease.id,)
@@ -59,6 +57,22 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
         protections.end_last_lease(state, resource, ends, due_ms)
     else:
         _make_orphan(state, resource, ends, why)
+
+
+def keep_under_lease(state: State, lease: Lease) -> None:
+    """Make the resource of a lease permanent. The lease goes on, like the resource's other leases."""
+    resource = _prepare_for_keep(state, state.resources[lease.namespace, lease.resource], lease)
+    keeping.remember(state, resource)
+    mark_permanent(state, resource, lease.holder, lease.id)
+
+
+def _prepare_for_keep(state: State, resource: Resource, lease: Lease) -> Resource:
+    """Return the resource as an ordinary one, and without the hold of an earlier keep that was refused."""
+    if resource.only_protects:
+        resource = transitions.set_only_protects(state, resource, only_protects=False)
+    if resource.holds and state.features.lockouts:
+        resource = holders.on_resource_kept(state, resource, lease.holder)
+    return resource
 
 
 def _merge_lease_end(state: State, before: LeaseEnds | None, end: LeaseEnds) -> LeaseEnds | None:

@@ -47,6 +47,7 @@ from garbagetruck.cluster.machine.records import (
     IdleLoss,
     Keeping,
     Kept,
+    LeaseKeep,
     LateAttempt,
     Lease,
     Lockout,
@@ -309,6 +310,8 @@ class State:
         self.recent_keeps = HistoryTable(digest, 139, RecentKeep, _resource_key)
         self.survey_keys = Table(digest, 140, SurveyKey, lambda each: each.id)
         self.surveys = Table(digest, 141, SurveyedPlace, lambda each: each.target)
+        self.lease_keeps = Table(digest, 150, LeaseKeep, _id)
+        """The latest keeps by leases that did not end with them, oldest first."""
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""

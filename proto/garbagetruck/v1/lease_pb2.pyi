@@ -888,6 +888,7 @@ class ReleaseRequest(_message.Message):
     ON_BEHALF_FIELD_NUMBER: _builtins.int
     MOVED_AWAY_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
+    LEASE_STAYS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -910,6 +911,11 @@ class ReleaseRequest(_message.Message):
     """With `moved_away`: the holder has renamed it to a name whose keep is recorded. A cleanup that then finds nothing
     gets no row in the history or the record of deletions.
     """
+    lease_stays: _builtins.bool
+    """With `keep_resource`: the lease does not end, so an erasure goes on waiting for it. End it with another release.
+    If that has `keep_resource`, too, it keeps only if a restore has lost the first keep. The lease ends all the same
+    during an upgrade, and together with `on_behalf` or `moved_away`.
+    """
     def __init__(
         self,
         *,
@@ -920,10 +926,11 @@ class ReleaseRequest(_message.Message):
         on_behalf: _builtins.bool = ...,
         moved_away: _builtins.bool = ...,
         kept_as: _builtins.bool = ...,
+        lease_stays: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_id", b"lease_id", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_id", b"lease_id", "lease_stays", b"lease_stays", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -971,6 +978,7 @@ class BatchReleaseRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     MOVED_AWAY_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
+    LEASE_STAYS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of all leases. Empty = "default"."""
     request_id: _builtins.str
@@ -992,6 +1000,8 @@ class BatchReleaseRequest(_message.Message):
     moved_away: _builtins.bool
     """As in ReleaseRequest, for each of `lease_ids`."""
     kept_as: _builtins.bool
+    """As in ReleaseRequest, for each of `lease_ids`."""
+    lease_stays: _builtins.bool
     """As in ReleaseRequest, for each of `lease_ids`."""
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1019,10 +1029,11 @@ class BatchReleaseRequest(_message.Message):
         actor: _builtins.str = ...,
         moved_away: _builtins.bool = ...,
         kept_as: _builtins.bool = ...,
+        lease_stays: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_ids", b"lease_ids", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_ids", b"lease_ids", "lease_stays", b"lease_stays", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

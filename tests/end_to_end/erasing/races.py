@@ -1,7 +1,7 @@
 """Races of `erase` with one call of a program. Each race has its own files, and each write has its own content.
 
-A race returns which side came first. It fails if a content can be found after it was called erased, if a block with a
-lease or a lock loses its file, or if a call is granted while an erasure stands.
+A race returns which side came first. It fails if a content can be found after it was called erased, if an open block
+loses its file, or if a call is granted while an erasure stands.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ class Block:
     location: str
     token: int
     content: str | None = None
-    """What the block must still find at its end. None if it has neither a lease nor a lock any more."""
+    """What the block must still find at its end. None if `keep_as` may have renamed the file."""
 
 
 class Race:
@@ -114,8 +114,6 @@ class Race:
     async def keep(self):
         async with self._temp_file() as block:
             erasing, is_kept = await self._race_in_block(block, self._ask(block, "keep"))
-            if is_kept and not self._is_locked_by_block():
-                block.content = None
             await self._work()
         await erasing
         return PROGRAM_FIRST if is_kept else ERASURE_FIRST
@@ -287,10 +285,6 @@ class Race:
                 await self._write(block.location)
             block.content = await self._write(block.location)
             yield block
-
-    def _is_locked_by_block(self):
-        """Return True if a block locks its file. After `keep`, which ends the lease, nothing else protects it."""
-        return isinstance(self._store, Root) and self._program.name.startswith("Python")
 
     async def _check_file_of(self, block):
         found = await asyncio.to_thread(self._store.read, block.location)

@@ -1,4 +1,4 @@
-"""In races with a killed leader, nothing called erased can be read, and no leased or locked file is lost (I20)."""
+"""In races with a killed leader, nothing called erased can be read, and no open block loses its file (I20)."""
 
 import asyncio
 import itertools
@@ -24,6 +24,8 @@ from tests.support.waiting import eventually
 
 AT_ONCE = 32
 AIM_STEPS_S = {PROGRAM_FIRST: 0.03, ERASURE_FIRST: -0.03, TOO_LATE: -0.06}
+WITH_KEPT_FILES = (Race.keep,)
+"""The clients of the last release hold no lease on a kept file, so they do not take part in these races."""
 RACE_S_MAX = 2 * PATIENCE_S
 
 
@@ -69,7 +71,7 @@ class Plan:
         self.erased = set()
 
     async def carry_out(self, cluster, truck, programs, stores):
-        line_up = [(kind, program, store) for store in stores for kind in kinds_in(store) for program in programs]
+        line_up = [(kind, each, store) for store in stores for each in programs for kind in kinds_for(each, store)]
         random.Random(self._seed).shuffle(line_up)
         for kind, _, _ in line_up:
             if kind is not Race.after_the_mark:
@@ -122,8 +124,10 @@ class Plan:
         await cluster.until_status(leader, lambda status: sum(each.reachable for each in status.nodes) == cluster.size)
 
 
-def kinds_in(store):
-    return (*IN_ANY_STORE, Race.after_the_mark, *(IN_A_ROOT if isinstance(store, Root) else ()))
+def kinds_for(program, store):
+    kinds = (*IN_ANY_STORE, Race.after_the_mark, *(IN_A_ROOT if isinstance(store, Root) else ()))
+    is_released = program.name.endswith("released")
+    return [each for each in kinds if not (is_released and each in WITH_KEPT_FILES)]
 
 
 def run(folder, clients, stores, plan):

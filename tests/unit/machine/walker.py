@@ -416,6 +416,8 @@ class Walker:
 
     def release(self) -> Operation:
         asked = ReleaseLeases(self.at_ms, *self.sample_leases(), self.rng.random() < 0.3)
+        if asked.keep_resource and len(asked.lease_ids) == 1:
+            return self.or_newer(asked, lease_stays=True)
         if len(asked.lease_ids) == 2:
             return self.or_newer(self.or_newer(asked, moved_away=True), moved_away=True, kept_as=True)
         return self.or_newer(asked, on_behalf=True)
