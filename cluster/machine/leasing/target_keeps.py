@@ -26,7 +26,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused, TargetKept
-from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.state import State, transitions
 
 
 def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
@@ -63,6 +63,8 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
             " deletion"
         )
         return refusal
+    if operation.is_destination and owner is not None and not found.is_part and state.features.facts_for_erasures:
+        transitions.mark_replaced(state, owner)
     keeping.remember_target(state, operation.namespace, operation.name, target)
     targets.on_cleanups_registered(state, (operation.cleanup,))
     token = state.issue_fencing_token()

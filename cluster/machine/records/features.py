@@ -385,6 +385,8 @@ class Features:
     """Several declarations can be recorded for one place."""
     undo_in_places = Since(14)
     """`cleanup now` leaves the file of a place in the trash."""
+    facts_for_erasures = Since(14)
+    """The state records that `keep_as` has replaced a file, a handler has kept one, or an erasure means one."""
 
 
 @lru_cache(maxsize=16)

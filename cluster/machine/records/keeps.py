@@ -1,5 +1,7 @@
 """FORMAT: the records of resources and targets that have been made permanent."""
 
+from typing import ClassVar
+
 from garbagetruck.cluster.machine.records.cleanups import CleanupSpec
 from garbagetruck.cluster.machine.records.record import Record
 
@@ -69,12 +71,16 @@ class Reading(Record, frozen=True):
 
 
 class RecentKeep(Record, frozen=True):
-    """The cleanups of a resource that was kept under a name which does not show them, so that `erase` finds them.
+    """The cleanups of a resource that was kept under a name which does not show them, so that `erase` lists them.
 
     This is only a hint, which is evicted like other records of the past. The fingerprints say what is kept.
     """
+
+    FIELDS_ALWAYS: ClassVar[int] = 4
 
     namespace: str
     name: str
     cleanups: tuple[CleanupSpec, ...]
     kept_ms: int
+    is_by_handler: bool = False
+    """True if the handler of the first cleanup has kept the resource, as for `keep_if`. Added in feature level 14."""

@@ -95,7 +95,7 @@ def test_i14_restore_has_lost_the_keep_unless_the_backup_has_it(log, lease, is_i
         keep(log, lease)
     restore(log)
     key = (log.namespace, "r")
-    assert log.machine.was_keep_lost_in_restore(lease.token, lease.id, key) is not is_in_backup
+    assert log.machine.was_keep_lost_in_restore(lease.fencing_token, lease.id, key) is not is_in_backup
     log.release(lease.id, keep=True)
     assert log.machine.is_kept(PHOTO.target)
 
