@@ -144,6 +144,8 @@ class NodeStatus:
     """
     not_ready: tuple[str, ...] = ()
     """Sentences that explain why this node is not ready to serve clients. Empty if it is ready."""
+    is_replaying: bool = False
+    """True until this node has first caught up with a leader. It may be ready before that. Peers do not report it."""
     spaces: tuple[Space, ...] = ()
     clock_speed: float = 1.0
     """The recent speed of cluster time relative to real time. It is 1 until the leader has measured it."""

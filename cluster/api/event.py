@@ -42,6 +42,8 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
     elif not call.node.machine.cluster_id:
         # An empty node must catch up first. Otherwise a watch for new events would start at the very first event.
         await call.read()
+    if not request.from_index:
+        await call.catch_up()  # The events that a starting node replays are not new.
     index = request.from_index - 1 if request.from_index else call.node.machine.event_index
     filter_key = (namespace, request.resource, frozenset(request.types))
     loop = asyncio.get_running_loop()

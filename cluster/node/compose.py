@@ -331,6 +331,7 @@ class NodeParts:
             digest_agreed_index=core.digests.agreed_index,
             digest_differences=core.digests.differences,
             not_ready=self.health.reasons_not_ready(),
+            is_replaying=not core.enrolment.registered,
             archive=None if storage is None else storage.facts(),
             history=None if recorder is None else recorder.facts(),
             refusals={(kind, cause): count for kind, causes in refusals.items() for cause, count in causes.items()},

@@ -66,7 +66,7 @@ class HttpServer:
         self._access = access
         self._users = LocalUsers()
         self._exposition = exposition
-        self.curves = Curves(machine, lambda: not status().not_ready)
+        self.curves = Curves(machine, lambda: not status().is_replaying)
         self._console = Console(invoke, status, self.curves, (host, *hosts), needs_tls=console_needs_tls)
         self._certificate = None if tls is None else Certificate(*tls)
         self._listener: Listener | None = None

@@ -6,6 +6,8 @@ etcd metric, the two have the same meaning.
 Invariants:
 - Metric names follow the Prometheus conventions (base units, `_total`).
 - Every label has a bounded set of values, so ids, holder names and resource names are never used as labels.
+- A replay of the log counts nothing. A counter that is read from the state is absent meanwhile, because Prometheus would
+  take its older value for a reset, and count everything after it again.
 - No code in this module blocks or raises.
 
 This module implements the interfaces `CallObserver` and `CleanupMeter`, which their callers declare.
@@ -131,12 +133,13 @@ def _collect_log_metrics(status: NodeStatus) -> Iterable[Metric]:
         "Batches that this node has proposed and that are not yet applied.",
         status.batches_in_flight,
     )
-    yield _build_counter(
-        "cluster_clock_seconds",
-        "The cluster time. It normally advances as fast as real time, but falls behind while the cluster cannot "
-        "accept renewals.",
-        status.clock_ms / MS_PER_S,
-    )
+    if not status.is_replaying:
+        yield _build_counter(
+            "cluster_clock_seconds",
+            "The cluster time. It normally advances as fast as real time, but falls behind while the cluster cannot "
+            "accept renewals.",
+            status.clock_ms / MS_PER_S,
+        )
     yield _build_gauge(
         "cluster_clock_speed_ratio",
         "The speed of cluster time relative to real time over the last 35 seconds, excluding outages. Always 1 on "
@@ -478,6 +481,10 @@ def _collect_history_metrics(history: HistoryFacts) -> Iterable[Metric]:
     )
 
 
+def _omit_replayed_counters(status: NodeStatus, *sections: Iterable[Metric]) -> Iterable[Metric]:
+    return (each for each in chain(*sections) if not (status.is_replaying and each.type == "counter"))
+
+
 def _build_counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
     """Build a counter with one sample. `value` must never decrease, but need not start at 0 in this process."""
     return CounterMetricFamily(f"garbagetruck_{name}", documentation, float(value))
@@ -655,6 +662,7 @@ class LogMetrics(ApplyListener):
         self._machine = machine
         self._leader: str | None = None
         self._events_seen: int | None = None
+        """The index of the last event that was counted or skipped. None while the node replays its log."""
         self._leader_changes = Counter(
             "garbagetruck_server_leader_changes_seen", "Changes of leader that this node has seen.", registry=registry
         )
@@ -666,7 +674,7 @@ class LogMetrics(ApplyListener):
         )
         self._operations = Counter(
             "garbagetruck_operations_applied",
-            "Operations that this node has applied, including those replayed from the log.",
+            "Operations that this node has applied since it caught up.",
             registry=registry,
         )
         self._batch = Histogram(
@@ -703,17 +711,17 @@ class LogMetrics(ApplyListener):
     @override
     def on_applied(self, applied: Applied) -> None:
         operations = len(applied.outcomes)
-        self._operations.inc(operations)
-        if operations:
+        if operations and self._events_seen is not None:
+            self._operations.inc(operations)
             self._batch.observe(operations)
 
     @override
     def on_progress(self) -> None:
-        """Count the new events by type. Skip those that are replayed before the node first becomes ready."""
+        """Count the new events by type. Skip those that are replayed before the node has caught up."""
         machine = self._machine
         last = machine.event_index
         if self._events_seen is None:
-            self._events_seen = None if self._status().not_ready else last
+            self._events_seen = None if self._status().is_replaying else last
             return
         while self._events_seen < last:
             try:
@@ -760,12 +768,13 @@ class NodeMetrics(Collector):
         machine = self._machine
         registries = self._registries
         return {
-            "state": chain(
+            "state": _omit_replayed_counters(
+                status,
                 _collect_state_metrics(status, machine),
                 _collect_outcome_metrics(machine),
                 _collect_removed_bytes_metrics(machine),
             ),
-            "keeps": _collect_keep_metrics(machine),
+            "keeps": _omit_replayed_counters(status, _collect_keep_metrics(machine)),
             "cleanups": registries["cleanups"].collect(),
             "handlers": chain(_collect_handler_metrics(status), collect_place_metrics(status)),
             "space": _collect_disk_space_metrics(status),

@@ -41,7 +41,7 @@ CALL_ROWS = 500
 """The fixed cost of one API call, in rows, which is charged against `LIST_ROWS_MAX`."""
 SAMPLE_INTERVAL_S = 60.0
 FIRST_SAMPLE_S = 0.25
-"""The interval at which a starting node checks whether it is ready, so that it can take the first chart sample."""
+"""The interval at which a starting node checks whether it has caught up, and can take the first chart sample."""
 SAMPLES_MAX = 60
 ROWS_MAX = 100
 GLANCE_ROWS_MAX = 8
@@ -59,10 +59,11 @@ class Invoke(Protocol):
 class Curves:
     """The data for the overview page's charts: the last hour's counts, sampled once a minute and kept in memory."""
 
-    def __init__(self, machine: Machine, is_ready: Callable[[], bool]) -> None:
+    def __init__(self, machine: Machine, has_caught_up: Callable[[], bool]) -> None:
         self._machine = machine
-        self._is_ready = is_ready
+        self._has_caught_up = has_caught_up
         self._samples: deque[Summary] = deque(maxlen=SAMPLES_MAX)
+        self._began_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -76,10 +77,18 @@ class Curves:
             self._timer.cancel()
 
     def take_sample(self) -> None:
-        """Record the cluster's current counts, unless the node has not been ready yet."""
-        # Sampling starts only when the node is ready, because replaying the log would look like a burst of deletions.
-        if self._samples or self._is_ready():
-            self._samples.append(self._machine.summary())
+        """Record the cluster's current counts, unless the node still replays its log, with deletions of the past."""
+        if not self._samples:
+            if not self._has_caught_up():
+                return
+            self._began_s = time.time()
+        self._samples.append(self._machine.summary())
+
+    def describe_period(self) -> str:
+        """Return "in 60 min", or in a node's first hour a phrase such as "since 14:03:10", in UTC."""
+        if len(self._samples) == SAMPLES_MAX:
+            return f"in {SAMPLES_MAX} min"
+        return time.strftime("since %H:%M:%S", time.gmtime(self._began_s or time.time()))
 
     def get_series(self) -> dict[str, list[int]]:
         """Return each chart's values, from the oldest sample to the current state.

@@ -23,7 +23,7 @@ class World:
 
     def __init__(self) -> None:
         self.machine = Machine()
-        self.not_ready: tuple[str, ...] = ()
+        self.is_replaying = False
         self.facts = a_node(clock_ms=1_000)
         self.metrics = NodeMetrics(lambda: self.facts, self.machine)
         self._sequence = 0
@@ -31,7 +31,7 @@ class World:
 
     def apply(self, *operations: Operation, at_ms: int = 1_000) -> None:
         self._sequence += 1
-        self.facts = a_node(clock_ms=max(self.facts.clock_ms, at_ms), not_ready=self.not_ready)
+        self.facts = a_node(clock_ms=max(self.facts.clock_ms, at_ms), is_replaying=self.is_replaying)
         batch = Batch(LEVEL_NEWEST, 1, at_ms, "n1", self._sequence, operations)
         self.metrics.log.on_applied(self.machine.apply(codec.encode_batch(batch)))
         self.metrics.log.on_progress()

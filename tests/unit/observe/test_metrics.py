@@ -129,16 +129,26 @@ def test_first_leader_is_not_counted_as_change() -> None:
 def test_events_are_counted_once_the_node_has_caught_up() -> None:
     world = World()
     world.metrics = NodeMetrics(lambda: world.facts, world.machine)
-    world.not_ready = ("1,000 committed entries are not applied yet",)
+    world.is_replaying = True
     acquire(world, 1)
     acquire(world, 2)
-    world.not_ready = ()
+    world.is_replaying = False
     acquire(world, 3)
     assert world.value("garbagetruck_events_total", type="lease_acquired") == 0
     acquire(world, 4)
     acquire(world, 5)
     assert world.value("garbagetruck_events_total", type="lease_acquired") == 2
-    assert world.value("garbagetruck_operations_applied_total") == 5
+    assert world.value("garbagetruck_operations_applied_total") == 2
+    assert world.value("garbagetruck_batch_operations_count") == 2
+
+
+def test_no_counter_shows_a_value_of_the_past_during_a_replay() -> None:
+    world = World()
+    names = {f"garbagetruck_{each}_total" for each in ("cleanups_done", "cleanups_kept", "cluster_clock_seconds")}
+    assert names <= names_of(world)
+    world.facts = a_node(is_replaying=True)
+    assert not names & names_of(world)
+    assert world.value("garbagetruck_leases") == 0
 
 
 def test_events_evicted_from_ring_are_not_counted() -> None:
