@@ -6,7 +6,6 @@ The output states which period the history covers, so that "nothing found" is no
 import asyncio
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
@@ -31,19 +30,25 @@ from garbagetruck.cli.locating import print_hints_for_no_match
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, print_note
-from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
+from garbagetruck.client import History, HistoryCause, HistoryOutcome, HistoryRow, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
 app = typer.Typer()
 
 QUIET_S_MAX = 3.0
 """The number of seconds without a result after which the command prints "Still searching"."""
-OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN]
+OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN] + [words.SPARED]
 CAUSES = [each.value for each in HistoryCause]
 COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: format_local_time(row["at"])),
-    Column("OUTCOME", lambda row: shapes.describe_trash_status(row).replace("was ", "deleted; was ") or row["outcome"]),
+    Column(
+        "OUTCOME",
+        lambda row: (
+            shapes.describe_trash_status(row).replace("was ", "deleted; was ")
+            or words.name_outcome(row["outcome"], row["cause"])
+        ),
+    ),
     Column("HANDLER"),
     Column("LAST HOLDER"),
     Column("TARGET"),
@@ -57,7 +62,7 @@ COLUMNS = (
         ),
     ),
     Column("CAUSE", lambda row: words.format_cause(row["cause"], row["actor"])),
-    Column("REASON"),
+    Column("REASON", lambda row: words.format_reason(row["cause"], row["reason"])),
     Column("PROGRAM", lambda row: row["labels"].get("program")),
 )
 
@@ -112,18 +117,19 @@ def search_history(
         "resource",
     )
     sums = Sums()
+    outcomes = validate_choices(outcome, OUTCOMES, "outcome")
     found = _print_rows(
         invocation,
         printer,
         sums,
+        outcomes,
         resource=resource or "",
         name_prefix=prefix,
         target=target,
-        outcomes=[HistoryOutcome(each) for each in validate_choices(outcome, OUTCOMES, "outcome")],
         causes=[HistoryCause(each) for each in validate_choices(cause, CAUSES, "cause")],
         **parse_time_range(since, until),
     )
-    printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
+    printer.finish(found.next_page_token, **shapes.to_json(found), **sums.to_json())
     if not printer.printed:
         print_hints_for_no_match(invocation, names=(prefix,), target=target)
     if not invocation.output.is_structured:
@@ -131,9 +137,17 @@ def search_history(
         print_note(*sums.format_summary(), *_describe_history_coverage(invocation, found), *hints)
 
 
-def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filters: Any) -> History:
+def _print_rows(
+    invocation: Invocation, printer: ListPrinter, sums: Sums, outcomes: list[str], **filters: Any
+) -> History:
     """Print the matching rows page by page, add their sizes to `sums`, and return the last page."""
     limit = invocation.rows_max or sys.maxsize
+    filters["outcomes"] = [HistoryOutcome.KEPT if each == words.SPARED else HistoryOutcome(each) for each in outcomes]
+
+    def is_wanted(row: HistoryRow) -> bool:
+        """The cluster cannot leave out the real keeps, because it stores a spared file as kept, too."""
+        is_keep = words.name_outcome(row.outcome, row.cause) == HistoryOutcome.KEPT
+        return not (is_keep and outcomes) or HistoryOutcome.KEPT in outcomes
 
     def report_slow_search() -> None:
         if not printer.printed:
@@ -147,9 +161,14 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
             found = await truck.cleanups.history(
                 **filters, all_namespaces=invocation.all_namespaces, limit=size, page_token=token
             )
-            printer.add(list(map(shapes.to_json, found.rows)))
-            for row in found.rows:
-                sums.add(row.outcome, row.removed_bytes, is_trashed=bool(row.trash_until_wall_ms))
+            rows = list(filter(is_wanted, found.rows))
+            printer.add(list(map(shapes.to_json, rows)))
+            for row in rows:
+                sums.add(
+                    words.name_outcome(row.outcome, row.cause),
+                    row.removed_bytes,
+                    is_trashed=bool(row.trash_until_wall_ms),
+                )
             token = found.next_page_token
             if not token or printer.printed >= limit:
                 return found

@@ -28,8 +28,14 @@ class Sums:
     deleted_bytes: int = 0
     trashed_bytes: int = 0
     unknown_sizes: int = 0
+    has_spared: bool = False
+
+    def to_json(self) -> dict[str, int]:
+        return {name: getattr(self, name) for name in ("deleted_bytes", "trashed_bytes", "unknown_sizes")}
 
     def add(self, outcome: str, removed_bytes: int | None, *, is_trashed: bool) -> None:
+        """Count one row. `outcome` is what `name_outcome` returns."""
+        self.has_spared |= outcome == SPARED
         if removed_bytes is None:
             if outcome in MAY_HAVE_REMOVED:
                 self.unknown_sizes += 1
@@ -39,7 +45,7 @@ class Sums:
             self.deleted_bytes += removed_bytes
 
     def format_summary(self) -> Iterator[str]:
-        """Yield a line that summarizes the totals, or nothing if all of them are zero."""
+        """Yield a line that summarizes the totals, unless all are zero, and one that explains the spared files."""
         parts = {
             f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
             f"{format_bytes(self.trashed_bytes)} moved to a trash (not freed until it is purged)": self.trashed_bytes,
@@ -48,6 +54,8 @@ class Sums:
         if any(parts.values()):
             summary = "; ".join(text for text, count in parts.items() if count)
             yield f"In these rows: {summary}."
+        if self.has_spared:
+            yield SPARED_MEANS
 
 
 def format_removed_size(outcome: str, removed_bytes: int | None, *, is_trashed: bool = False) -> str:

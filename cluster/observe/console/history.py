@@ -29,6 +29,7 @@ LABELS = {
     "name_prefix": "Name begins with",
     "resource": "Whole name",
     "namespace": "Namespace",
+    "outcome": "Outcome",
     "since": "Since",
     "until": "Until",
     "page_token": "The link to this page",
@@ -46,6 +47,30 @@ OUTCOMES = {
     event_pb2.CLEANUP_OUTCOME_SETTLED: history_pb2.HISTORY_OUTCOME_SETTLED,
     event_pb2.CLEANUP_OUTCOME_KEPT: history_pb2.HISTORY_OUTCOME_KEPT,
 }
+REFERENCED = history_pb2.HISTORY_CAUSE_REFERENCED
+OUTCOME_FILTERS: dict[str, Context] = {
+    "deleted": {"outcomes": [history_pb2.HISTORY_OUTCOME_DELETED]},
+    "already_gone": {"outcomes": [history_pb2.HISTORY_OUTCOME_ALREADY_GONE]},
+    "unreported": {"outcomes": [history_pb2.HISTORY_OUTCOME_UNREPORTED]},
+    "settled": {"outcomes": [history_pb2.HISTORY_OUTCOME_SETTLED]},
+    "abandoned": {"outcomes": [history_pb2.HISTORY_OUTCOME_ABANDONED]},
+    "kept": {
+        "outcomes": [history_pb2.HISTORY_OUTCOME_KEPT],
+        "causes": [each for each in history_pb2.HistoryCause.values() if each != REFERENCED],
+    },
+    words.SPARED: {"outcomes": [history_pb2.HISTORY_OUTCOME_KEPT], "causes": [REFERENCED]},
+}
+"""The fields of `ListHistoryRequest` for each choice of the form's outcome."""
+RECENT_OUTCOMES = {
+    history_pb2.HISTORY_OUTCOME_DELETED: [event_pb2.CLEANUP_OUTCOME_DELETED, event_pb2.CLEANUP_OUTCOME_UNSPECIFIED],
+    history_pb2.HISTORY_OUTCOME_ALREADY_GONE: [
+        event_pb2.CLEANUP_OUTCOME_ALREADY_GONE,
+        event_pb2.CLEANUP_OUTCOME_UNSPECIFIED,
+    ],
+    history_pb2.HISTORY_OUTCOME_UNREPORTED: [event_pb2.CLEANUP_OUTCOME_UNSPECIFIED],
+    history_pb2.HISTORY_OUTCOME_SETTLED: [event_pb2.CLEANUP_OUTCOME_SETTLED],
+}
+"""The filter of the recent deletions for each outcome that they have. An unreported one may be either of the first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,31 +123,41 @@ class FinishedCleanups:
         sums = words.Sums()
         for each in self.rows if self.is_from_history else ():
             size = each.removed_bytes if each.HasField("removed_bytes") else None
-            sums.add(format_enum_field(each, "outcome"), size, is_trashed=bool(each.trash_until_wall_ms))
+            outcome = words.name_outcome(format_enum_field(each, "outcome"), format_enum_field(each, "cause"))
+            sums.add(outcome, size, is_trashed=bool(each.trash_until_wall_ms))
         return sums.format_summary()
 
 
 async def history(visit: Visit) -> Context:
     """Fetch the history page: the finished cleanups that match the search form, or the form's validation error."""
-    texts = {each: visit.get(each).strip() for each in ("ns", "target", "prefix")} | {"resource": visit.get("resource")}
+    texts = {each: visit.get(each).strip() for each in ("ns", "target", "prefix", "outcome")}
+    texts["resource"] = visit.get("resource")
     try:
         since_ms, until_ms = _parse_period(visit)
         filters: Context = {"target": texts["target"], "name_prefix": texts["prefix"], "resource": texts["resource"]}
         filters |= {"since_wall_ms": since_ms, "until_wall_ms": until_ms}
+        filters |= _parse_outcome(texts["outcome"])
         found = await _search_finished_cleanups(visit, texts["ns"], filters)
     except CallError as error:
         if error.field not in LABELS:
             raise
         problem = error.message.removeprefix(f"{error.field}: ")
-        return {"problem": f"{LABELS[error.field]}: {problem}"}
+        return {"outcomes": OUTCOME_FILTERS, "problem": f"{LABELS[error.field]}: {problem}"}
     period = {name: format_timestamp(at_ms) for name, at_ms in (("since", since_ms), ("until", until_ms)) if at_ms}
     return {
         "found": found,
+        "outcomes": OUTCOME_FILTERS,
         "period": period,
         "hints": words.suggest_search_tips(texts["target"]),
         "this_search": build_url("/history", **texts, **period),
         "next_page": build_url("/history", **texts, **period, **found.next_page_query),
     }
+
+
+def _parse_outcome(chosen: str) -> Context:
+    if chosen and chosen not in OUTCOME_FILTERS:
+        raise invalid("outcome", f"must be one of {', '.join(OUTCOME_FILTERS)}")
+    return OUTCOME_FILTERS.get(chosen, {})
 
 
 def _parse_period(visit: Visit) -> tuple[int, int]:
@@ -208,6 +243,10 @@ async def _fetch_recent_deletions(
 ) -> FinishedCleanups:
     """Fetch one page of the cluster's record of recent deletions, the oldest first."""
     filters = filters | {"states": CLEANED}
+    for outcome in filters.pop("outcomes", ()):
+        if outcome not in RECENT_OUTCOMES:
+            raise invalid("outcome", "only the history has this one, and that needs a storage which answers")
+        filters["outcomes"] = RECENT_OUTCOMES[outcome]
     part = await visit.fetch_rows_across_namespaces(
         "CleanupService.ListCleanups", namespace, limit, f"{namespace}:{token}", for_s, **filters
     )
