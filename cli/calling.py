@@ -114,13 +114,13 @@ async def locate_resource(invocation: Invocation, truck: Truck) -> tuple[Invocat
         grant = who.grant if who and who.mode != "off" else None
         namespaces = [each.name async for each in truck.namespaces.list()] if names else []
         # A grant for some names may still read their paths. If the typed name was denied, another denial does no harm.
-        was_denied = grant is not None and not _may_read(grant, invocation.namespace, invocation.resource)
+        was_denied = grant is not None and not may_read_name(grant, invocation.namespace, invocation.resource)
         for namespace in sorted(namespaces, key=lambda each: each != invocation.namespace):
             there = dataclasses.replace(invocation, namespace=namespace)
             async with build_client(there) as client:
                 for name in names:
                     is_untried = (namespace, name) != (invocation.namespace, invocation.resource)
-                    may_read = grant is None or _may_read(grant, namespace, name)
+                    may_read = grant is None or may_read_name(grant, namespace, name)
                     if is_untried and (may_read or (was_denied and namespace == invocation.namespace)):
                         with suppress(errors.NotFound, errors.PermissionDenied):
                             story = await client.resources.explain(name)
@@ -161,7 +161,7 @@ def _describe_what_was_meant(there: Invocation, story: Story) -> str:
     return describe_resource_location(there, "knows")
 
 
-def _may_read(grant: Grant, namespace: str, name: str) -> bool:
+def may_read_name(grant: Grant, namespace: str, name: str) -> bool:
     name_matches = (name.startswith(each) if each.endswith("/") else name == each for each in grant.resources)
     covers_namespace = not {namespace, "*"}.isdisjoint(grant.namespaces)
     return "read" in grant.verbs and covers_namespace and (not grant.resources or any(name_matches))

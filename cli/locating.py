@@ -16,6 +16,7 @@ from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import is_cleaned_or_untracked, is_only_about_rows, locate_resource, run_with_client
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Fields, print_note
+from garbagetruck.cli.searching import print_files_of_search
 from garbagetruck.client import Story, Truck
 from garbagetruck.client.errors import GarbageTruckError, Refused
 
@@ -88,9 +89,17 @@ def _exists_here(name: str) -> bool:
 
 @contextmanager
 def hints_if_empty(
-    invocation: Invocation, shape: Callable[[Any], Fields], *, names: Sequence[str] = (), target: str = ""
+    invocation: Invocation,
+    shape: Callable[[Any], Fields],
+    *,
+    names: Sequence[str] = (),
+    target: str = "",
+    search: str = "",
 ) -> Iterator[Callable[[Any], Fields]]:
-    """Yield a `shape` for `print_listing`. If it is given no row, call `print_hints_for_no_match` after the block."""
+    """Yield a `shape` for `print_listing`. If it is given no row, call `print_hints_for_no_match` after the block.
+
+    `search` is the text of a search, which may also name a file that has no resource.
+    """
     has_rows = False
 
     def shape_and_note_row(record: Any) -> Fields:
@@ -99,6 +108,8 @@ def hints_if_empty(
         return shape(record)
 
     yield shape_and_note_row
+    if search and not invocation.page_token:
+        print_files_of_search(invocation, search, has_rows=has_rows)
     if not has_rows:
         print_hints_for_no_match(invocation, names=names, target=target)
 
@@ -115,6 +126,11 @@ def print_hints_for_no_match(invocation: Invocation, *, names: Sequence[str] = (
             print_note(
                 f"{printable(text)} was compared with the names of resources, not with their paths."
                 " `cleanup list` and `cleanup history` search paths with --target, and `resource explain` takes one."
+            )
+        if invocation.resource and not is_location(invocation.resource):
+            print_note(
+                f"{printable(invocation.resource)} was compared with the names of resources. For a file's name or a"
+                " row's value, `cleanup history` has --target, and `resource list` has --search."
             )
     if target and not is_location(target):
         print_note("--target was compared with paths and other targets, not with the names of resources.")

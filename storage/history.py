@@ -96,6 +96,8 @@ class Search:
     name_prefix: str = ""
     target: str = ""
     """Matches rows whose target contains this text, or is a parent folder or prefix of it. The scheme is optional."""
+    other_targets: tuple[str, ...] = ()
+    """Whole targets that match, too, although `target` does not occur in them."""
     outcomes: frozenset[str] = frozenset()
     causes: frozenset[str] = frozenset()
     except_causes: frozenset[str] = frozenset()
@@ -109,6 +111,10 @@ class Search:
     @cached_property
     def plain_target(self) -> str:
         return normalize_target(self.target)
+
+    @cached_property
+    def plain_other_targets(self) -> frozenset[str]:
+        return frozenset(map(normalize_target, self.other_targets))
 
     def is_granted(self, namespace: str, name: str) -> bool:
         """Return True if the caller is allowed to see this resource.
@@ -136,7 +142,10 @@ class Search:
         )
 
     def matches_target(self, target: str) -> bool:
-        return not self.target or matches_search(normalize_target(target), self.plain_target)
+        if not self.target:
+            return True
+        plain = normalize_target(target)
+        return matches_search(plain, self.plain_target) or plain in self.plain_other_targets
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,11 @@ if the search ran out of time.
 
 import asyncio
 import re
+from collections.abc import Sequence
 
 from garbagetruck.cluster.api import errors, owners, pages
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.references import values
 from garbagetruck.cluster.errors import StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
@@ -42,6 +44,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     until_ms, after = _parse_page_token(request)
     wanted = _validate_and_normalize_filters(request)
     wanted.target = owners.normalize_search_text(call, wanted.target)
+    named = values.list_possible_targets(call, request.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
     await _require_namespace(call)
@@ -49,7 +52,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
         async with asyncio.timeout(call.timeout_s):
             if after is None:
                 until_ms = (await history.coverage(wanted)).history_until_wall_ms
-            seen, next_after = await _search_page(call, history, wanted, after, size)
+            seen, next_after = await _search_page(call, history, wanted, named, after, size)
             response = await history.coverage(wanted)
     except TimeoutError:
         raise StorageAway("the storage did not answer in time; retry with a longer timeout") from None
@@ -71,18 +74,25 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
 
 
 async def _search_page(
-    call: Call, history: HistorySource, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, size: int
+    call: Call,
+    history: HistorySource,
+    wanted: history_pb2.ListHistoryRequest,
+    named: Sequence[str],
+    after: HistoryCursor | None,
+    size: int,
 ) -> tuple[list[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
     """Return the rows of one page with their cursors, and the cursor after which the next page begins.
 
-    As in `pages.read_page`, rows that the caller may not see do not count toward the page size.
+    As in `pages.read_page`, rows that the caller may not see do not count toward the page size. `named` has the
+    targets that the searched text may name as the value of a row.
     """
     sees_all = call.rights.may_see("")
     time_s = asyncio.get_running_loop().time
     until_s = time_s() + SEARCH_SHARE * call.timeout_s
     seen: list[tuple[HistoryCursor, history_pb2.HistoryRow]] = []
+    rows_max = size if sees_all else size + 1
     while True:
-        found, after = await history.search(wanted, after, size if sees_all else size + 1, call.rights.effective_grant)
+        found, after = await history.search(wanted, after, rows_max, call.rights.effective_grant, named)
         seen += found
         if len(seen) > size:
             return seen[:size], seen[size - 1][0]

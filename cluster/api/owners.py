@@ -15,12 +15,13 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from garbagetruck.base.object_stores import ObjectUrl, is_object_target, parse_object_url
-from garbagetruck.base.targets import is_from_current_folder, is_location
+from garbagetruck.base.targets import TARGET_SEGMENTS_MAX, is_from_current_folder, is_location
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call, expect_outcome
-from garbagetruck.cluster.api.references import rows
+from garbagetruck.cluster.api.references import rows, values
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.reads import SearchText
 from garbagetruck.cluster.machine.records import Resource, Tombstone
 from garbagetruck.cluster.machine.records.operations import ForgetResource, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused, ResourceChanged
@@ -112,6 +113,15 @@ def normalize_search_text(call: Call, text: str) -> str:
     if not spellings and any(is_object_target(each.spelling) for each in namesakes):
         return text  # Only another kind of store has such a bucket, and this text occurs in none of its targets.
     return f"/{bucket_and_key}"  # This occurs in the targets of every store.
+
+
+def prepare_search(call: Call, text: str) -> SearchText:
+    """Prepare a search of resources. A path also finds a folder around it, and a row's value the file that it names."""
+    targets = values.list_possible_targets(call, text)
+    for target in resolve_targets(call, text):
+        segments = target.split("/")[:TARGET_SEGMENTS_MAX]
+        targets += ["/".join(segments[:end]) for end in range(2, len(segments) + 1)]
+    return SearchText(text, normalize_search_text(call, text), targets)
 
 
 # -- From targets to resources -----------------------------------------------------------------------------------------

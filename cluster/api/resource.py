@@ -14,7 +14,7 @@ from garbagetruck.cluster.api import errors, owners, pages, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
-from garbagetruck.cluster.api.references import holds, rows
+from garbagetruck.cluster.api.references import holds, rows, values
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.cleaning import Obstacle
@@ -59,6 +59,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
     view = await call.read_for_expensive_query(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
+    text = owners.prepare_search(call, request.search) if request.search else None
     compared: list[int] = []
 
     def is_visible(resource: Resource) -> bool:
@@ -67,8 +68,8 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
         return seen
 
     def find_page(after: int, limit: int) -> Page[Resource]:
-        if request.search:
-            return view.machine.search(wanted, request.search, after, limit, is_visible)[0]
+        if text is not None:
+            return view.machine.search(wanted, text, after, limit, is_visible)[0]
         return view.machine.resources(wanted, after, limit, is_visible)
 
     def build_message(resource: Resource) -> resource_pb2.Resource:
@@ -168,7 +169,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     else:
         call.rights.require_access(READ, call.namespace, name)
         if story is None:
-            raise _nothing_known_error(call, name, found)
+            return await _explain_unknown_name(call, view, name, found)
         response = _explain_story(call, request, view, missing_handlers, story)
         if not isinstance(story.record, Resource) and view.machine.is_keep_being_erased(call.namespace, name):
             response.summary = KEEP_BEING_ERASED
@@ -176,6 +177,8 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
             response.ClearField("kept_wall_ms")
         if found is not None and is_location(name):
             _add_meaning_as_path(response, call, name, found)
+        if story.record is None and not subjects and (files := await values.find_files(call, name)):
+            await _add_meaning_as_value(response, call, view, files)
     if subjects:
         _add_rows(response, [await rows.explain_subject(call, each, view.clock_ms) for each in subjects])
     return response
@@ -233,21 +236,55 @@ def _add_meaning_as_path(response: resource_pb2.ExplainResponse, call: Call, nam
         response.summary += f"{taken}, {found.describe_owner()}"
 
 
-def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) -> errors.CallError:
-    """Return the error of `Explain` for an unknown name. `found` is what the name stands for as a path or URL."""
+async def _explain_unknown_name(
+    call: Call, view: ReadView, name: str, found: owners.Finding | None
+) -> resource_pb2.ExplainResponse:
+    """Explain the files that a row with this value names, or raise. `found` is what it stands for as a path or URL."""
     if found is not None:
-        return errors.from_refusal(owners.refuse_with_finding(call, name, found))
+        raise errors.from_refusal(owners.refuse_with_finding(call, name, found))
+    files = await values.find_files(call, name)
+    if files is None or not files.targets:
+        raise _nothing_known_error(call, name, files.describe_limits() if files else "")
+    response = resource_pb2.ExplainResponse(is_by_target=True)
+    await _add_meaning_as_value(response, call, view, files)
+    return response
+
+
+async def _add_meaning_as_value(
+    response: resource_pb2.ExplainResponse, call: Call, view: ReadView, files: values.Found
+) -> None:
+    """Add to an explanation the files that its name stands for as the value of a row."""
+    if not files.targets:
+        return
+    clauses = [response.summary.removesuffix(translate.NOBODY_CLEANS)]
+    for subject in rows.find_subjects(call.node.references, view.machine, files.targets):
+        said = await rows.explain_subject(call, subject, view.clock_ms)
+        response.rows.append(said)
+        clauses.append(f"taken as a row's value, it means {values.to_location(subject)}: {said.description}")
+        found = owners.find_owner_or_keep(call, view.machine, subject.target)
+        if found is not None and found.owner is not None:
+            clauses.append(f"{found.describe_owner()} in namespace {found.namespace!r}")
+        else:
+            clauses.append(_describe_unseen_tracking(subject))
+    clauses += files.problems[: values.PROBLEMS_MAX]
+    response.summary = "; ".join(filter(None, clauses))
+
+
+def _nothing_known_error(call: Call, name: str, unsearched: str) -> errors.CallError:
+    """Return the error of `Explain` for an unknown name. `unsearched` says why a place may have such a file anyway."""
     what = f"nothing is known of a resource {name!r} in namespace {call.namespace!r}"
     advice = "" if call.node.history is None else "cleanup history"
-    why = "it was never tracked, or is long gone"
     if is_location(name):
         why = "no resource that you may see there has it as its name or its target, or it is long gone"
     elif is_from_current_folder(name):
         why = "no resource there has this name, and a node does not know your current folder"
-    elif call.node.references.list_places():
-        why += "; for a file that rows hold, give its whole path or URL"
+    else:
+        why = "no resource has had this name lately; `resource list --search` also looks in the names of their files"
     if advice:
         why += f"; `{advice}` reaches further back"
+    if unsearched:
+        message = f"{what}: {why}; {unsearched}"
+        return errors.from_reason("RESOURCE_NOT_FOUND", message, field="resource", advice=advice, unsearched=unsearched)
     return errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
 
 

@@ -6,8 +6,8 @@ etcd metric, the two have the same meaning.
 Invariants:
 - Metric names follow the Prometheus conventions (base units, `_total`).
 - Every label has a bounded set of values, so ids, holder names and resource names are never used as labels.
-- A replay of the log counts nothing. A counter that is read from the state is absent meanwhile, because Prometheus would
-  take its older value for a reset, and count everything after it again.
+- A replay of the log counts nothing. A counter that is read from the state is absent meanwhile, because Prometheus
+  would take its older value for a reset, and count everything after it again.
 - No code in this module blocks or raises.
 
 This module implements the interfaces `CallObserver` and `CleanupMeter`, which their callers declare.

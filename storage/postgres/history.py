@@ -124,6 +124,7 @@ class PostgresHistory(HistoryStorage):
         filters = *name_range, search.namespace, list(search.outcomes), search.plain_target
         granted = list(search.granted_namespaces), list(search.granted_names)
         causes = list(search.causes), list(search.except_causes)
+        other_targets = list(search.plain_other_targets)
         async with self._searching, self._transaction("searching the history") as session:
             await session.fetch_rows("history_by_indexes")
             by_name = False
@@ -131,7 +132,7 @@ class PostgresHistory(HistoryStorage):
                 named_count = await session.fetch_value("history_count_named", *name_range, NAMED_ROWS_MAX)
                 by_name = named_count < NAMED_ROWS_MAX
             rows = await session.fetch_rows(
-                "history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes
+                "history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes, other_targets
             )
             if len(rows) == rows_max:
                 last = rows[-1]

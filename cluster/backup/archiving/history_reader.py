@@ -51,7 +51,12 @@ class HistoryReader(HistorySource):
 
     @override
     async def search(
-        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
+        self,
+        wanted: history_pb2.ListHistoryRequest,
+        after: HistoryCursor | None,
+        rows_max: int,
+        grant: Grant,
+        other_targets: Iterable[str] = (),
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
         causes = frozenset(word for word, number in CAUSES.items() if number in wanted.causes)
         with_unknown = history_pb2.HISTORY_CAUSE_UNSPECIFIED in wanted.causes  # includes causes from newer versions
@@ -65,6 +70,7 @@ class HistoryReader(HistorySource):
             name=wanted.resource,
             name_prefix=wanted.name_prefix,
             target=wanted.target,
+            other_targets=tuple(other_targets),
             outcomes=frozenset(word for word, number in OUTCOMES.items() if number in wanted.outcomes),
             causes=causes,
             except_causes=except_causes,

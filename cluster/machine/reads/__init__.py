@@ -19,7 +19,7 @@ from garbagetruck.cluster.machine.reads.expectations import copy_as_if_released
 from garbagetruck.cluster.machine.reads.lease_lists import HOLDER_SAMPLE_MAX, LeaseFilter
 from garbagetruck.cluster.machine.reads.pages import SCANNED_ROWS_MAX, Page
 from garbagetruck.cluster.machine.reads.queries import Queries
-from garbagetruck.cluster.machine.reads.resource_lists import ResourceFilter, normalise_for_search
+from garbagetruck.cluster.machine.reads.resource_lists import ResourceFilter, SearchText, normalise_for_search
 from garbagetruck.cluster.machine.reads.stories import Story
 from garbagetruck.cluster.machine.reads.totals import Holdings, NamespaceUsage, Summary
 
@@ -30,6 +30,7 @@ __all__ = [
     "Page",
     "LeaseFilter",
     "ResourceFilter",
+    "SearchText",
     "EventsGone",
     "normalise_for_search",
     "HOLDER_SAMPLE_MAX",

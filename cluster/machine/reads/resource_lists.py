@@ -5,6 +5,7 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
+from garbagetruck.base.targets import normalize_for_search
 from garbagetruck.cluster.machine import leasing
 from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.cluster.machine.reads.pages import Page
@@ -13,10 +14,30 @@ from garbagetruck.cluster.machine.records.outcomes import LeaseView
 from garbagetruck.cluster.machine.state.reader import StateReader
 
 PARTS_PER_ROW = 4
-"""How many of a resource's leases and labels a search can read for the cost of one row of `pages.SCANNED_ROWS_MAX`."""
+"""How many leases, labels and targets a search can read for the cost of one row of `pages.SCANNED_ROWS_MAX`."""
 LEASES_LISTED_MAX = 3
 """The most leases that are shown with each resource in a list."""
 CLEANUP_STATES = (ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
+
+
+class SearchText:
+    """The text of a search, prepared for comparing it with many resources.
+
+    `in_target` is the text as it would occur in a target. `targets` are those that it means without occurring in them.
+    """
+
+    def __init__(self, text: str, in_target: str, targets: Iterable[str]) -> None:
+        self._text = normalise_for_search(text)
+        self._in_target = _normalise_target(in_target)
+        self._targets = frozenset(map(_normalise_target, targets))
+
+    def is_in(self, parts: Iterable[str]) -> bool:
+        # The API rejects newlines in the text, so no match spans two parts.
+        return self._text in normalise_for_search("\n".join(parts))
+
+    def means(self, target: str) -> bool:
+        plain = _normalise_target(target)
+        return self._in_target in plain or plain in self._targets
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,16 +86,15 @@ class ResourceLists(StateReader):
         )
 
     def search(
-        self, wanted: ResourceFilter, text: str, after: int, limit: int, matches: Callable[[Resource], bool]
+        self, wanted: ResourceFilter, text: SearchText, after: int, limit: int, matches: Callable[[Resource], bool]
     ) -> tuple[Page[Resource], int]:
         """Return a page of the resources that contain `text`, and the number of resources that were compared with it.
 
-        The text is searched for in the name, the labels and the holders of each resource that satisfies `wanted` and
-        `matches`.
+        The text is searched for in the name, the labels, the holders and all targets of each resource that satisfies
+        `wanted` and `matches`.
         """
         get_by_generation = self._state.resources.get_by_generation
         leases = self._state.leases.rows
-        text = normalise_for_search(text)
         states = set(wanted.states or ResourceState)
         found: list[Resource] = []
         parts_left = pages.SCANNED_ROWS_MAX * PARTS_PER_ROW
@@ -83,13 +103,11 @@ class ResourceLists(StateReader):
             if parts_left <= 0:
                 return Page(tuple(found), after), compared
             each = get_by_generation(generation)
-            parts_left -= PARTS_PER_ROW + len(each.leases) + len(each.labels)
+            parts_left -= PARTS_PER_ROW + len(each.leases) + len(each.labels) + len(each.cleanups)
             fits = each.state in states and each.name.startswith(wanted.prefix)
             if fits and _has_labels(each.labels, wanted.labels) and matches(each):
                 parts = [each.name, *map("=".join, each.labels), *[leases[key].holder for key in each.leases]]
-                if text in normalise_for_search(
-                    "\n".join(parts)
-                ):  # The API rejects newlines in `text`, so no match spans two parts.
+                if text.is_in(parts) or any(text.means(cleanup.target) for cleanup in each.cleanups):
                     if len(found) == limit:
                         return Page(tuple(found), after), compared
                     found.append(each)
@@ -131,6 +149,10 @@ class ResourceLists(StateReader):
 def normalise_for_search(text: str) -> str:
     """Return `text` normalised for searching, so that case and Unicode form make no difference."""
     return text.lower() if text.isascii() else unicodedata.normalize("NFKC", text).casefold()
+
+
+def _normalise_target(target: str) -> str:
+    return normalise_for_search(normalize_for_search(target))
 
 
 def _has_labels(labels: Labels, wanted: Labels) -> bool:

@@ -6,13 +6,15 @@ Invariant: a search is a series of bounded API calls, so the node can serve othe
 after a fixed time, and returns a cursor from which it can be continued.
 """
 
+from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import web
 
 from garbagetruck.base.namespace_settings import SETTINGS, Unit
+from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT
 from garbagetruck.base.targets import is_location
-from garbagetruck.cluster.api.errors import invalid
+from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
 from garbagetruck.cluster.observe.console.pages import STATES, list_cleanup_problems, list_overdue_cleanups
 from garbagetruck.cluster.observe.console.rendering import build_resource_url
@@ -35,6 +37,16 @@ Unlike the text search, this lookup also finds kept and cleaned resources.
 """
 
 
+@dataclass(frozen=True, slots=True)
+class Files:
+    """What the text of a search means apart from the resources that contain it."""
+
+    stories: list[tuple[str, Any]]
+    """Each `Explain` response with its namespace, which is "" if only rows know the file."""
+    unsearched: str = ""
+    """A clause that says why a place may have such a file although none was found."""
+
+
 async def resources(visit: Visit) -> Context:
     """Fetch the page that lists or searches the tracked resources, filtered by namespace and state.
 
@@ -49,7 +61,8 @@ async def resources(visit: Visit) -> Context:
     exact, kept = await _look_up_exact_name(visit, namespaces, text) if is_new_search else ([], [])
     exact_matches = exact + kept
     query = text.strip() or text
-    owners = await _look_up_path(visit, namespaces, query) if is_new_search and is_location(query) else []
+    files = await _look_up_files(visit, namespaces, query) if text and not visit.get("after") else Files([])
+    owners = files.stories
     counts = {each: _count_resources_by_namespace(namespaces, each) for each in ("", *STATES)}
     found = await visit.fetch_rows(
         "ResourceService.ListResources",
@@ -81,6 +94,7 @@ async def resources(visit: Visit) -> Context:
         "found": found,
         "kept": kept if shows_keeps else None,
         "owners": owners,
+        "unsearched": files.unsearched,
         "asked_max": EXACT_LOOKUP_NAMESPACES_MAX,
     }
 
@@ -116,22 +130,34 @@ async def _look_up_exact_name(
     return exact, kept
 
 
-async def _look_up_path(visit: Visit, namespaces: ListPart, path: str) -> list[tuple[str, Any]]:
-    """Return (namespace, `Explain` response) for each namespace that knows this path or URL under another name.
+async def _look_up_files(visit: Visit, namespaces: ListPart, text: str) -> Files:
+    """Ask what the text means as a path, as a URL, or as the value of a row.
 
-    Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are searched. If only rows know the file, every namespace
-    gives the same answer, which is returned once, with "" for its namespace.
+    Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are asked. If only rows know a file, every namespace gives
+    the same answer. So that is returned once, and a text that is no path or URL is explained in only one namespace.
     """
+    allowed = [name for name, _ in namespaces.rows if visit.is_allowed("read", name, text)]
+    if not allowed:
+        return Files([], NOT_SEARCHED_FOR_GRANT)
     found = []
     from_rows = []
-    for name, _ in namespaces.rows[:EXACT_LOOKUP_NAMESPACES_MAX]:
-        if visit.is_allowed("read", name, path):
-            story = await visit.call_or_none("ResourceService.Explain", namespace=name, resource=path)
-            if story and story.rows and story.is_by_target and not (story.owner or story.kept):
-                from_rows = [("", story)]
-            elif story and (story.is_by_target or story.owner or (story.rows and not story.resource.state)):
-                found.append((name, story))
-    return found or from_rows
+    unsearched = ""
+    for name in allowed[: EXACT_LOOKUP_NAMESPACES_MAX if is_location(text) else 1]:
+        try:
+            story = await visit.call("ResourceService.Explain", namespace=name, resource=text)
+        except CallError as error:
+            if error.answer.reason not in ("RESOURCE_NOT_FOUND", "NAMESPACE_NOT_FOUND"):
+                raise
+            metadata = dict(error.metadata)
+            if "target" in metadata and not is_location(text):  # It is a path within a root.
+                return await _look_up_files(visit, namespaces, metadata["target"])
+            unsearched = metadata.get("unsearched", "")
+            continue
+        if story.rows and story.is_by_target and not (story.owner or story.kept):
+            from_rows = [("", story)]
+        elif story.is_by_target or story.owner or (story.rows and not story.resource.state):
+            found.append((name, story))
+    return Files(found or from_rows, unsearched)
 
 
 async def namespaces(visit: Visit) -> Context:

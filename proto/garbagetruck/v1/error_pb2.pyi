@@ -90,6 +90,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The namespace has no such resource, or not in the `generation` that an acquire asked for. Metadata of an acquire:
     `state` (`cleaned` or `unknown`), and `similar_resource` if a name is nearly the same. If the name is the path or
     URL of something known: `target`, `owner_namespace` and `owner`. `kept` is `yes` if the thing is permanent.
+    `unsearched` says why a place may have such a file anyway.
     Remedy: Check the name and the namespace.
     """
     ERROR_REASON_NAMESPACE_NOT_FOUND: _ErrorReason.ValueType  # 16
@@ -390,6 +391,7 @@ ERROR_REASON_RESOURCE_NOT_FOUND: ErrorReason.ValueType  # 15
 """The namespace has no such resource, or not in the `generation` that an acquire asked for. Metadata of an acquire:
 `state` (`cleaned` or `unknown`), and `similar_resource` if a name is nearly the same. If the name is the path or
 URL of something known: `target`, `owner_namespace` and `owner`. `kept` is `yes` if the thing is permanent.
+`unsearched` says why a place may have such a file anyway.
 Remedy: Check the name and the namespace.
 """
 ERROR_REASON_NAMESPACE_NOT_FOUND: ErrorReason.ValueType  # 16

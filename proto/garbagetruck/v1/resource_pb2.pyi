@@ -540,8 +540,10 @@ class ListResourcesRequest(_message.Message):
     name_prefix: _builtins.str
     """Only resources whose name begins with this."""
     search: _builtins.str
-    """Only resources that have this text in their name, in a label (written "key=value") or in the holder of an active
-    lease. Case and Unicode form are ignored.
+    """Only resources that have this text in their name, in a label (written "key=value"), in the holder of an active
+    lease or in the target of any cleanup. Case, Unicode form and a target's percent escapes are ignored. A path or URL
+    also finds the resource of a folder around it, and a row's value that of the file in a place which it ends with.
+    A file without a resource is found by Explain.
     """
     with_leases: _builtins.bool
     """Fill `leases` of each resource with up to three, those whose holder matches `search` first."""
@@ -845,7 +847,7 @@ class ExplainRequest(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes. If nothing is known of that name, it may also be the absolute path, the
     URL, or the target of a thing that the namespace tracks, has cleaned or keeps, or of a file
-    in a place whose files rows hold.
+    in a place whose files rows hold. Such a file is also found by a row's value that ends with its path in the place.
     """
     generation: _builtins.int
     """Which generation: only the latest is remembered. 0: whichever that is."""

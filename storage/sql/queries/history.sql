@@ -83,6 +83,7 @@ WHERE (cardinality($13::text[]) = 0 OR namespace = ANY ($13))
   AND cause <> ALL ($16::text[])
   AND (
       strpos(plain, $11) > 0
+      OR plain = ANY ($17::text[])
       OR starts_with($11, plain || '/')
       OR starts_with($11, substr(plain, strpos(plain || ':', ':') + 1) || '/')
   )

@@ -153,6 +153,12 @@ async def test_target_search_accepts_plain_spelling(storage, wanted, names):
     assert [row.resource for row in await found(storage, target=wanted)] == names
 
 
+async def test_other_targets_match_whole(storage):
+    await record(storage, ended("odd", target="s3:/d/e%CC%81%201"), ended("longer", target="s3:/d/%C3%A9%2012"))
+    rows = await found(storage, target="https://cdn/é 1", other_targets=("s3:/d/%C3%A9%201", "s3:/d"))
+    assert [row.resource for row in rows] == ["odd"]
+
+
 async def test_search_cursor_survives_new_rows(storage):
     rows = [ended(name) for name in "abcd"]
     await record(storage, *rows)

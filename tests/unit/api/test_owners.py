@@ -116,7 +116,7 @@ async def test_other_commands_name_the_owner_or_the_keep(site, line):
         ("lease list --resource '/srv/a b'", "belongs to job"),
         ("cleanup list --state done --resource /srv/d", "belongs to draft"),
         ("cleanup list --state done --target draft", "not with the names"),
-        ("resource list --search /srv/a", "not with their paths"),
+        ("resource list --prefix /srv/a", "not with their paths"),
         ("cleanup now --prefix /srv/ --dry-run", "not with their paths"),
     ],
 )
@@ -130,7 +130,7 @@ async def test_a_search_by_target_follows_the_link_to_a_root(site):
 
 async def test_console_finds_a_thing_by_its_path(site):
     for path in "/resources?q=/srv/a+b", "/r/default?name=/srv/a+b":
-        assert (await site.get(path)).links("/r/") == ["/r/default/job"]
+        assert set((await site.get(path)).links("/r/")) == {"/r/default/job"}
     assert "it is permanent" in (await site.get("/resources?q=/srv/p")).text
     for path in "/r/default/photo", "/do/hold?ns=default&name=photo":
         assert "a hold does not apply" in (await site.get(path)).text
