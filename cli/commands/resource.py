@@ -1,18 +1,16 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from garbagetruck.base.durations import format_duration, format_remaining
-from garbagetruck.base.kinds import LeaseKind
+from garbagetruck.base.durations import format_duration
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.printing import format_moment, printable
+from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import ERASING, IN_USE_RISK, Wait
 from garbagetruck.cli.arguments.cleanups import cleanups_blocked_by_keep, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -50,11 +48,9 @@ from garbagetruck.cli.locating import (
     warn_if_name_is_target,
     warn_that_rows_still_decide,
 )
-from garbagetruck.cli.output import events, shapes
+from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import (
-    add_full_commands,
     format_command,
-    format_erasing_advice,
     format_inline_command,
 )
 from garbagetruck.cli.output.render import (
@@ -66,8 +62,13 @@ from garbagetruck.cli.output.render import (
     print_record,
     print_result,
 )
+from garbagetruck.cli.output.stories import (
+    describe_expected_deletion,
+    explanation_to_json,
+    format_explanation_lines,
+    get_explained_name,
+)
 from garbagetruck.client import (
-    LeaseSummary,
     Listing,
     NotFound,
     Page,
@@ -234,7 +235,8 @@ def hold(
         placed = next((each for each in story.resource.holds if each.id == placed_id), None)
         fields["until_at"] = placed and shapes.format_utc_or_none(placed.until_wall_ms)
         until = f" until {format_local_time(fields['until_at'])}" if fields["until_at"] else ""
-        until += f"; the resource ends {_describe_expected_deletion(story.resource)}"
+        if story.resource.expected_end:
+            until += f"; the resource ends {describe_expected_deletion(story.resource.expected_end)}"
     undo = format_command(invocation, "resource unhold", resource, placed_id)
     print_result(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
@@ -399,7 +401,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: NameOrPath
         for line in format_explanation_lines(invocation, story):
             print_data(printable(line))
     else:
-        print_record(invocation.output, explanation_to_json(_get_explained_name(resource, story), story), (), "name")
+        print_record(invocation.output, explanation_to_json(get_explained_name(resource, story), story), (), "name")
 
 
 @command(
@@ -451,167 +453,3 @@ def set_explain_retention(
     print_result(
         invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"the cluster now remembers events for {age}"
     )
-
-
-# -- The output of `explain` -------------------------------------------------------------------------------------------
-
-TRASH_MAY_DIFFER = (
-    "It may have been restored or purged since. To see what is in the trash: garbagetruck trash list --root ROOT"
-)
-
-
-def _get_explained_name(asked: str, story: Story) -> str:
-    """Return the name of the resource that the story is about. If `asked` is a path, that may be another name."""
-    return story.owner if story.is_by_target and story.owner else asked
-
-
-def explanation_to_json(name: str, story: Story) -> shapes.Fields:
-    """Return the JSON output of `resource explain`."""
-    fields: shapes.Fields = {"name": name} | shapes.to_json(story)
-    if story.resource is not None:
-        fields["resource"]["leases"] = [_active_lease_to_json(each, story.clock_ms) for each in story.resource.leases]
-    return fields | {"ended_leases": [_ended_lease_to_json(each, story.clock_ms) for each in story.ended_leases]}
-
-
-def _active_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
-    """Convert an active lease into JSON values."""
-    return shapes.to_json(lease) | {
-        "created_at": shapes.format_utc_or_none(lease.created_wall_ms),
-        "renewed_ago_ms": clock_ms - lease.renewed_ms,
-        "ends_ms": lease.renewed_ms + lease.ttl_ms,
-    }
-
-
-def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
-    return shapes.to_json(lease) | {
-        "created_at": shapes.format_utc_or_none(lease.created_wall_ms),
-        "ended_ms": lease.ended_ms,  # this and `end_reason` are never null for an ended lease
-        "ended_at": shapes.format_utc_or_none(lease.ended_wall_ms),
-        "ended_ago_ms": clock_ms - lease.ended_ms,
-        "end_reason": lease.end_reason,
-        "lived_ms": lease.ended_ms - lease.created_ms if lease.created_ms else None,
-    }
-
-
-def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
-    """Return the text output of `resource explain` for the invocation's resource, line by line."""
-    trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
-    lines = [f"{invocation.resource}: {_with_local_trash_time(story.summary, trash_times)}"]
-    invocation = replace(invocation, resource=_get_explained_name(invocation.resource, story))
-    if trash_times and not story.rows:  # the story of a place's file says whether that is there
-        lines.append(TRASH_MAY_DIFFER)
-    if story.kept:
-        when = f" on {shapes.format_unix_ms_as_local_time(story.kept_wall_ms)}" if story.kept_wall_ms else ""
-        what = "It" if story.is_by_target and story.resource is None else "A thing of this name"
-        lines += ["", f"{what} was kept{when}, and is not cleaned. {format_erasing_advice(invocation)}"]
-    resource = story.resource
-    if resource is not None:
-        lines += ["", *_resource_detail_lines(invocation, resource)]
-    if story.obstacles:
-        lines += ["", "Not cleaned, because:"]
-        lines += [
-            f"  {each.kind}: {add_full_commands(invocation, each.description, each.advice)}" for each in story.obstacles
-        ]
-    held = resource.leases if resource is not None else ()
-    if held or story.ended_leases:
-        lines += ["", "Leases:"]
-        lines += [
-            f"  {_format_lease_identity(each)}  {_describe_ended_lease(each, story.clock_ms)}"
-            for each in story.ended_leases
-        ]
-        lines += [f"  {_format_lease_identity(each)}  {_describe_active_lease(each, story.clock_ms)}" for each in held]
-    if story.history:
-        lines += ["", "History:"]
-        for event in story.history:
-            parts = (
-                events.format_event_time(event),
-                event.type,
-                shapes.format_outcomes(event),
-                event.holder,
-                events.format_event_detail(event),
-            )
-            lines.append("  " + "  ".join(filter(None, parts)))
-    return lines
-
-
-def _with_local_trash_time(summary: str, trash_times: Iterable[int]) -> str:
-    """If the summary begins with the end of a stay in the trash, return it with that time as the other lines show it.
-
-    The rest of the summary stays as it is, because it may contain a user's text.
-    """
-    for until_ms in trash_times:
-        beginning = f"in the trash until {format_moment(until_ms)}"
-        if summary.startswith(beginning):
-            here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
-            return here + summary.removeprefix(beginning)
-    return summary
-
-
-def _resource_detail_lines(invocation: Invocation, resource: Resource) -> list[str]:
-    """Return the lines of `resource explain` that show the cleanup, token, grace, expected end and attempts."""
-    cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
-    steps = [
-        f"  cleanup {number} {each['handler']} on {each['target']}{shapes.format_step_outcome(each)}"
-        for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
-    ]
-    if resource.only_protects:
-        cleanup = f"none; it only protects {resource.target}"
-    lines = steps or [f"  cleanup   {cleanup}"]
-    lines.append(f"  token     {resource.fencing_token} (the resource was created with token {resource.generation})")
-    if resource.erasure:
-        cancel = format_inline_command(invocation, "erase --cancel", resource.name)
-        lines.append(f"  erasure   {resource.erasure}; to cancel that, run {cancel}")
-    elif resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
-        lines.append(f"  grace     {format_duration(resource.grace_ms)}")
-    if resource.expected_end:
-        lines.append(f"  ends      {_describe_expected_deletion(resource)}")
-    last_error = f", last: {resource.last_error}" if resource.last_error else ""
-    lines.append(f"  attempts  {resource.attempts}{last_error}")
-    return lines
-
-
-def _describe_expected_deletion(resource: Resource) -> str:
-    """Describe when and why the resource is expected to be deleted, as a phrase that follows the word "ends"."""
-    end = resource.expected_end
-    if end is not None and end.kind == Wait.NOT_YET and not end.at_ms:
-        return f"when its handler stops waiting ({end.description})"
-    if end is None or not end.at_ms:
-        reason = f" ({end.description})" if end else ""
-        return f"not by itself{reason}"
-    if end.kind == Wait.LEASE:
-        return f"after its use ({end.description})"
-    day = f", on {shapes.format_unix_ms_as_local_time(end.at_wall_ms)}" if end.at_wall_ms else ""
-    return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"
-
-
-def _format_lease_identity(lease: LeaseSummary) -> str:
-    return f"{lease.holder}  {lease.id}  token {lease.fencing_token}"
-
-
-def _describe_ended_lease(lease: LeaseSummary, clock_ms: int) -> str:
-    lived_ms = lease.created_wall_ms and lease.ended_wall_ms - lease.created_wall_ms
-    lived_ms = lived_ms or lease.ended_ms - lease.created_ms
-    lived = f", {_format_whole_seconds(lived_ms)} after it was acquired" if lease.created_ms else ""
-    when = (
-        shapes.format_unix_ms_as_local_time(lease.ended_wall_ms)
-        or f"{_format_whole_seconds(clock_ms - lease.ended_ms)} ago"
-    )
-    return f"{lease.end_reason} {when}{lived}"
-
-
-def _describe_active_lease(lease: LeaseSummary, clock_ms: int) -> str:
-    if lease.set_aside:
-        left = _format_whole_seconds(lease.remaining_ms)
-        return f"a {lease.kind}, set aside by the erasure; if that is cancelled, it protects for {left} more"
-    if lease.kind == LeaseKind.TICKET:
-        return f"ends in {_format_whole_seconds(lease.remaining_ms)}, or when its receiver ends it"
-    ends = f"ends in {_format_whole_seconds(lease.remaining_ms)} unless it is renewed"
-    if lease.kind == LeaseKind.TIMER:
-        return f"a timer, {ends}"
-    what = f"session {lease.session_id} renewed" if lease.session_id else "renewed"
-    return f"{what} {_format_whole_seconds(clock_ms - lease.renewed_ms)} ago, {ends}"
-
-
-def _format_whole_seconds(span_ms: int) -> str:
-    """Format a duration, rounded down to whole seconds. A negative duration is shown as zero."""
-    return format_remaining(max(0, span_ms) // 1_000 * 1_000)

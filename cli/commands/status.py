@@ -11,12 +11,13 @@ import typer
 
 from garbagetruck.base.commands import decode_words, format_words
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.outlooks import mark_severity
 from garbagetruck.base.place_wording import merge_declarations
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
-from garbagetruck.base.waits import Wait, format_keep_all_pipeline
+from garbagetruck.base.waits import Severity, Wait, advise, format_keep_all_pipeline, get_row
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
@@ -127,8 +128,8 @@ def _complete_notice_commands(notice: shapes.Fields, invocation: Invocation) -> 
 
 def _list_blocked_cleanup_reasons(cleanup: shapes.Fields) -> list[str]:
     """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts."""
-    kinds = [each["kind"] for each in cleanup["held_back"] if each["severity"] != "info"]
-    return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
+    kinds = [each["kind"] for each in cleanup["held_back"] if each["severity"] != Severity.INFO]
+    return [get_row(kind).title for kind in dict.fromkeys(kinds)]
 
 
 def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
@@ -138,11 +139,11 @@ def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
         held = f"cleanups are held back ({', '.join(causes)})"
         up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
-    elif any(each["severity"] != "info" for each in shown["cleanup"]["overdue"]):
+    elif any(each["severity"] != Severity.INFO for each in shown["cleanup"]["overdue"]):
         health += ", cleanups are late"
     line = f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
     is_critical = found.critical_warnings or any(
-        each["severity"] == "critical" for each in shown["cleanup"]["held_back"]
+        each["severity"] == Severity.CRITICAL for each in shown["cleanup"]["held_back"]
     )
     return f"{line}; there is a critical problem" if is_critical else line
 
@@ -226,15 +227,15 @@ def _describe_keep_statistics(keeps: shapes.Fields) -> str:
 
 def _format_notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
-        mark = CRITICAL if each["severity"] == "critical" else ""
+        mark = CRITICAL if each["severity"] == Severity.CRITICAL else ""
         yield f"{title}: {mark}{each['description']}"
-        if each["severity"] == "info" and each["kind"] != Wait.ERASURE:  # that may wait for a row, or for a hold
-            yield "  Nobody needs to act."
         yield f"  look:  {each['look']}"
         if "keep_all" in each:
             yield f"  keep all: {each['keep_all']}"
         if each["go_on"]:
             yield f"  go on: {each['go_on']}"
+        if advice := advise(each["kind"], each["severity"]):
+            yield f"  {get_row(each['kind']).title}{mark_severity(each['severity'])}: {advice}"
     if len(notices) > NOTICES_SHOWN_MAX:
         yield f"{title}: -o json shows {len(notices) - NOTICES_SHOWN_MAX} more"
 
@@ -245,7 +246,7 @@ def _format_overdue_cleanups(rows: list[shapes.Fields]) -> Iterator[str]:
         if each["reason"] == Wait.ERASURE:
             what = f"the oldest erasure has waited for {age}"
         else:
-            what = f"the oldest cleanup has been due for {age} ({each['reason']})"
+            what = f"the oldest cleanup has been due for {age} ({get_row(each['reason']).title})"
         yield f"overdue: in namespace {each['namespace']}, {what}"
     if len(rows) > NOTICES_SHOWN_MAX:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"

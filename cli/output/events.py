@@ -23,13 +23,15 @@ def format_local_or_cluster_time(at: str | None, clock_ms: int | None) -> str:
 def format_event_detail(event: Event) -> str:
     """Return an event's detail in readable form.
 
-    Only three event types store raw fields such as `due_ms=17624`. Other details may contain text from a user, and are
-    returned unchanged.
+    Only a few event types store raw fields such as `due_ms=17624`, or what a row once said. Other details may contain
+    text from a user, and are returned unchanged.
     """
     if event.type == "resource_orphaned" and (due_ms := wording.read_ms(event.detail, "due_ms")) is not None:
         return _describe_due_time(due_ms, event.at_ms)
     if event.type == "stories_bounded" and (age_ms := wording.read_ms(event.detail, "age_ms")) is not None:
         return f"history is kept for {format_duration(age_ms)}"
+    if event.type == "resource_forgotten" and wording.is_left_to_rows(event.detail):
+        return wording.LEFT_TO_ROWS
     return event.detail.replace("_", "-").replace("=", " ") if event.type == "limits_set" else event.detail
 
 

@@ -17,10 +17,10 @@ from types import UnionType
 from typing import Any, get_args, get_origin
 
 from garbagetruck import client
-from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.outlooks import describe_end, mark_severity
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
-from garbagetruck.base.waits import PERMANENT, Wait
+from garbagetruck.base.waits import get_row
 from garbagetruck.cli.output.render import format_local_time
 
 Fields = dict[str, Any]
@@ -240,20 +240,9 @@ def describe_expected_end(row: Mapping[str, Any]) -> str:
     """Describe when and why the row's resource is expected to be deleted, as in `in 3d (timer)`, or return ""."""
     if (end := row["expected_end"]) is None:
         return ""
-    when = _describe_start_of_cleanup(end)
-    if "asks_first" in end and end["in_ms"] is not None:
-        when += f", if {end['asks_first']} agrees"
+    when = describe_end(end["kind"], end["in_ms"], end.get("asks_first", "")).brief
+    when += mark_severity(get_row(end["kind"]).severity)
     return f"{when}; {row['erasure']}" if "erasure" in row else when
-
-
-def _describe_start_of_cleanup(end: Mapping[str, Any]) -> str:
-    if end["kind"] == Wait.LEASE:
-        return "after its use"
-    kind = end["kind"].replace("_", " ")
-    if end["in_ms"] is None:
-        when = "never" if end["kind"] in PERMANENT else "blocked"
-        return f"{when} ({kind})"
-    return f"in {format_remaining(end['in_ms'])} ({kind})" if end["in_ms"] else "now"
 
 
 def format_step_outcome(step: Mapping[str, Any]) -> str:

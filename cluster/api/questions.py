@@ -24,6 +24,8 @@ class Question(NamedTuple):
     """The number of the cleanup that asks, counted from 1, if other cleanups delete before it. Otherwise 0."""
     known_answer: str = ""
     """A clause that says why nothing will be deleted, if that is certain without asking."""
+    is_place_blocked: bool = False
+    """True if rows decide, but nothing in their place is cleaned for now."""
 
     def describe(self) -> str:
         """Return a clause that can follow a prediction of the resource's cleanup."""
@@ -47,8 +49,10 @@ def find_question(
     for cleanup in remaining:
         if place := find_place_of_folder(references, cleanup):
             return Question(DATABASE, known_answer=describe_folder(place))
-    if any(references.find_place_of(each.target) for each in remaining):
-        return Question(DATABASE)
+    if places := [place for each in remaining if (place := references.find_place_of(each.target))]:
+        # An erasure asks the rows itself, and needs no survey.
+        is_blocked = not record.erasure_id and any(each.is_blocked for each in places)
+        return Question(DATABASE, is_place_blocked=is_blocked)
     done = len(record.cleanups) - len(remaining)
     for position, cleanup in enumerate(remaining):
         if whom := handlers.who_is_asked(cleanup):

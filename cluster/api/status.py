@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, compute_quorum
@@ -413,7 +413,8 @@ def add_notices(
     ):
         seen = [each for each in found if _may_see_notice(each, effective_grant, sees)]
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
-            messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
+            ends_wall_ms = machine.time_of_day(each.ends_ms)
+            messages.append(build_message(cluster_pb2.CleanupNotice, each, ends_wall_ms=ends_wall_ms))
     for row in notices.list_overdue_cleanups(machine, clock_ms, leader, effective_grant.covers_namespace):
         status.overdue.add(namespace=row.namespace, reason=row.reason, age_ms=row.age_ms, severity=row.severity)
 

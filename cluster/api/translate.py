@@ -49,7 +49,7 @@ from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2,
 # -- Shared fields -----------------------------------------------------------------------------------------------------
 
 
-def build_message[M: Message](kind: type[M], *records: object, **given: Any) -> M:
+def build_message[M: Message](kind: type[M], /, *records: object, **given: Any) -> M:
     """Build a protobuf message by copying the records' attributes to the fields of the same name.
 
     A later record overrides an earlier one, and `given` overrides all records. This is too slow for long lists.
@@ -388,7 +388,7 @@ def _set_common_fields(
     machine = view.machine
     end = machine.expected_end(resource, missing)
     expected = message.expected_end
-    expected.kind = end.kind
+    expected.kind = _name_reason(end, question)
     expected.description = describe_obstacle(end)
     if question is not None and end.kind not in PERMANENT:
         expected.description += f"; {question.describe()}"
@@ -422,6 +422,12 @@ def _set_common_fields(
     if erasure := machine.erasure(resource):
         message.erasure = _describe_erasure(erasure)
     _set_step_fields(message, resource)
+
+
+def _name_reason(obstacle: Obstacle, question: Question | None) -> Wait:
+    """Return the obstacle's reason as `status` names it. The machine does not know that a place is blocked."""
+    is_place_blocked = question is not None and question.is_place_blocked
+    return Wait.PLACE if obstacle.kind is Wait.NOT_YET and is_place_blocked else obstacle.kind
 
 
 def _describe_erasure(erasure: Erasure) -> str:
@@ -531,7 +537,10 @@ def build_explain_response(
         resource=None if story.record is None else resource_message(story.record, view, leases, missing, question),
         summary=summary,
         obstacles=[
-            build_message(resource_pb2.Obstacle, each, description=describe_obstacle(each)) for each in story.obstacles
+            build_message(
+                resource_pb2.Obstacle, each, kind=_name_reason(each, question), description=describe_obstacle(each)
+            )
+            for each in story.obstacles
         ],
         history=[event_message(each, machine) for each in story.events],
         ended_leases=[lease_message(each, machine) for each in story.ended_leases],
@@ -580,6 +589,9 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     if isinstance(story.record, Tombstone):
         summary = _summarize_cleaned_resource(story.record, story, view)
         return "; ".join([summary, *_find_handler_notes(story)])
+    if last and story.kept_ms is None and sentences.is_left_to_rows(last.detail):
+        # The event says why a row held it then. Only the last survey knows whether one still does.
+        return f"no longer tracked for {_format_age(last.at_ms, view)}, because it was left to the rows"
     if story.kept_ms is not None or (last and KEPT in last.outcomes):
         return _summarize_kept_resource(story, last, view)
     if last is None:
@@ -588,8 +600,7 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     if last.type is EventType.CLEANUP_DONE:  # The cleaned resource's record is gone, but this event remains.
         outcome = last.outcome.replace("_", " ") or "cleaned"
         return f"{outcome} {ago} ago{_describe_why_use_ended(story, 'because')} ({last.detail})"
-    outlook = "" if sentences.is_left_to_rows(last.detail) else NOBODY_CLEANS
-    return f"no longer tracked for {ago} ({last.detail}){outlook}"
+    return f"no longer tracked for {ago} ({last.detail}){NOBODY_CLEANS}"
 
 
 def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView) -> str:
@@ -716,7 +727,7 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
         return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
     if resource.only_protects:
         return f"; {ONLY_PROTECTS}"
-    if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
+    if other := next((each for each in story.obstacles if each.kind.row.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last lease ends, it is not cleaned, because {describe_obstacle(other)}"
     grace = _format_time_span(machine.grace_ms(resource))
     grace_after_release = _format_time_span(machine.grace_ms(copy_as_if_released(resource)))
@@ -747,7 +758,7 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
     if resource.only_protects:
         return f"{'held' if resource.holds else 'no longer in use'}; {ONLY_PROTECTS}"
     if resource.why is not None and resource.why.cause is Cause.DROPPED and not story.ended_leases:
-        since += ", because no row needs it, and the undo window is over"
+        since += ", because no row needed it"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
     return _add_state_of_cleanup(since, resource, story, view)
@@ -769,7 +780,7 @@ def _summarize_erasure(erasure: Erasure, resource: Resource, story: Story, view:
         return _add_state_of_cleanup(since, resource, story, view)
     protecting = frozenset(resource.leases)
     leases = _describe_leases(resource, [each for each in story.leases if each.id in protecting])
-    other = next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None)
+    other = next((each for each in story.obstacles if each.kind.row.ended_by is not EndedBy.HOLDER), None)
     also = f", and also because {describe_obstacle(other)}" if other else ""
     return f"{since}; not erased yet because it is in use: {leases}{also}"
 
@@ -793,14 +804,20 @@ def _add_state_of_cleanup(since: str, resource: Resource, story: Story, view: Re
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
     found = [each for each in story.obstacles if each.kind not in REPEATED]  # `progress` covers the REPEATED kinds.
-    first = min(found, key=lambda each: each.kind.ended_by is not EndedBy.PERSON, default=None)
+    first = max(found, key=_rank_obstacle, default=None)
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
         since = f"{since}; {_describe_last_handler_result(resource, story.answer, None)}"
-    until = f", for {_format_time_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
+    until = f" ({_format_time_span(first.until_ms - clock_ms)} left)" if first.until_ms > clock_ms else ""
     not_cleaned = "not cleaned" if first.kind is Wait.KEPT else "not cleaned yet"
     return f"{since}; {not_cleaned} because {describe_obstacle(first)}{until}"
+
+
+def _rank_obstacle(obstacle: Obstacle) -> tuple[bool, bool, bool, int]:
+    """Return a key that is highest for what a summary names: what needs a person, or else what lasts longest."""
+    row = obstacle.kind.row
+    return row.ended_by is EndedBy.PERSON, not row.is_passing, not obstacle.ends_ms, obstacle.ends_ms
 
 
 def _format_time_span(span_ms: int) -> str:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Wait
+from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Severity, Wait
 from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import FleetBrake, Namespace, sentences
-from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, Severity, format_command, format_end_time
+from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, format_command, format_end_time
 from garbagetruck.cluster.notices.silent_holders import SILENT_MS_MAX
 
 RELEASE_BRAKE = ("--release-brake", "--reason", "holders are gone")
@@ -32,7 +32,7 @@ def build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
         text = f"the brake of the whole cluster {BRAKE_RELEASED}{format_end_time(ends_ms, clock_ms)}"
-        yield Notice(Wait.FLEET_BRAKE, text, format_command(LIST, "-A"), ends_ms=ends_ms, severity=Severity.INFO)
+        yield Notice(Wait.FLEET_BRAKE, text, format_command(LIST, "-A"), ends_ms=ends_ms)
     for each in machine.namespaces():
         if each.brake_engaged:
             yield _build_namespace_brake_notice(machine, each, clock_ms, brake_severity(each.name))
@@ -40,7 +40,7 @@ def build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             ends_ms = each.cleanups_not_before_ms
             text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{format_end_time(ends_ms, clock_ms)}"
             look = format_command(LIST, "-n", each.name)
-            yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms, severity=Severity.INFO)
+            yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms)
 
 
 def _build_cluster_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
@@ -55,7 +55,7 @@ def _build_cluster_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: i
         )
     text += f"; {RELEASE_BRAKE_RISK}{format_end_time(ends_ms, clock_ms)}"
     go_on = format_command(RESUME, "-A", *RELEASE_BRAKE)
-    return Notice(Wait.FLEET_BRAKE, text, format_command(LIST, "-A"), go_on, ends_ms=ends_ms, severity=severity)
+    return Notice(Wait.FLEET_BRAKE, text, format_command(LIST, "-A"), go_on, ends_ms=ends_ms, raised_to=severity)
 
 
 def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
@@ -69,4 +69,4 @@ def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_
         text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"
     text += f"; {RELEASE_BRAKE_RISK}{format_end_time(ends_ms, clock_ms)}"
     go_on = format_command(RESUME, "-n", name, *RELEASE_BRAKE)
-    return Notice(Wait.BRAKE, text, format_command(LIST, "-n", name), go_on, name, ends_ms=ends_ms, severity=severity)
+    return Notice(Wait.BRAKE, text, format_command(LIST, "-n", name), go_on, name, ends_ms=ends_ms, raised_to=severity)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.waits import END_WAIT_RISK, Wait, format_keep_all_pipeline
+from garbagetruck.base.waits import END_WAIT_RISK, Severity, Wait, format_keep_all_pipeline
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import Notice, format_command
 from garbagetruck.cluster.notices.quarantine import format_end_wait_command
@@ -44,4 +44,6 @@ def _build_lost_keep_notice(machine: Queries, name: str, text: str, *, is_wait_o
         text += f"; {END_WAIT_RISK}"
         go_on = format_end_wait_command(*scope)
     look = format_command("resource list", *scope, "--state", "in_doubt")
-    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=format_keep_all_pipeline(name))
+    return Notice(
+        Wait.RESTORED, text, look, go_on, name, raised_to=Severity.WARNING, keep_all=format_keep_all_pipeline(name)
+    )

@@ -7,10 +7,10 @@ from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MINUTE_MS
-from garbagetruck.base.waits import ERASING, Wait
+from garbagetruck.base.waits import ERASING, Severity, Wait
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Erasure
-from garbagetruck.cluster.notices.notice import OVERDUE_MS_MAX, Notice, Severity, format_command
+from garbagetruck.cluster.notices.notice import OVERDUE_MS_MAX, Notice, format_command
 
 ERASURE_QUIET_MS = MINUTE_MS
 """How long an erasure may wait before a notice mentions it. It becomes a warning after `OVERDUE_MS_MAX`."""
@@ -45,4 +45,4 @@ def _build_erasure_notice(waiting: list[Erasure], clock_ms: int, may_name: Calla
             text += f"; `resource list --state {ERASING}` lists them all"
         look = format_command("resource explain", "-n", name, *argument_words(oldest.name))
     severity = Severity.WARNING if age_ms > OVERDUE_MS_MAX else Severity.INFO
-    return Notice(Wait.ERASURE, text, look, namespace=name, severity=severity)
+    return Notice(Wait.ERASURE, text, look, namespace=name, raised_to=severity)

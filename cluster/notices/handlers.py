@@ -2,13 +2,13 @@
 
 from garbagetruck.base.commands import PROGRAM
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.notices.notice import Notice, Severity, format_command, format_list_cleanups_command
+from garbagetruck.base.waits import Severity, Wait
+from garbagetruck.cluster.notices.notice import Notice, format_command, format_list_cleanups_command
 
 
 def build_unknown_handler_notice(handler: str, number: int) -> Notice:
     """Build the notice for a handler that `number` cleanups need, and that the leader does not have."""
-    text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}; configure it on every node"
+    text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}"
     return Notice(Wait.UNKNOWN_HANDLER, text, format_list_cleanups_command(handler), handler=handler)
 
 
@@ -28,4 +28,4 @@ def build_missing_worker_notice(handler: str, number: int, *, discards: bool) ->
     if discards:
         text += ", or are discarded once their host has been absent for the handler's absent_max"
     severity = Severity.INFO if discards else Severity.WARNING
-    return Notice(Wait.NO_WORKER, text, format_command("handler list"), handler=handler, severity=severity)
+    return Notice(Wait.NO_WORKER, text, format_command("handler list"), handler=handler, raised_to=severity)

@@ -6,7 +6,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import UNHOLD_RISK, Wait
 from garbagetruck.cluster.machine.reads import NamespaceUsage, Queries
 from garbagetruck.cluster.machine.records import KEEP_REFUSED_HOLD, REFUSED_HOLD
-from garbagetruck.cluster.notices.notice import Notice, Severity, format_command
+from garbagetruck.cluster.notices.notice import Notice, format_command
 
 
 def build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
@@ -23,7 +23,7 @@ def build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUs
         text += f"; {UNHOLD_RISK}"
         look = format_command("resource list", "-n", name, "--hold", REFUSED_HOLD)
         go_on = format_command("resource unhold", "-n", name, "--hold", REFUSED_HOLD)
-        yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
+        yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name)
     if number := usage.refused_keeps:
         text = (
             f"namespace {name} has {counted(number, 'resource')} with the hold {KEEP_REFUSED_HOLD}, because a keep "
@@ -31,4 +31,4 @@ def build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUs
             "--keep-resource -- true`, which removes the hold"
         )
         look = format_command("resource list", "-n", name, "--hold", KEEP_REFUSED_HOLD)
-        yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)
+        yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name)

@@ -1,11 +1,11 @@
-"""A notice and its severity, and the wording that the notices of all rules share."""
+"""A notice, and the wording that the notices of all rules share."""
 
 from dataclasses import dataclass
-from enum import StrEnum
 
 from garbagetruck.base.commands import PROGRAM, encode_words, flag_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.units import HOUR_MS, MINUTE_MS
+from garbagetruck.base.waits import Severity, get_row
 
 LIST = "cleanup list"
 RESUME = "cleanup resume"
@@ -14,21 +14,6 @@ BACKLOG_MS_MAX = 5 * MINUTE_MS
 """How long a due cleanup may wait in the queue before it causes a warning."""
 OVERDUE_MS_MAX = HOUR_MS
 """How long a due cleanup may be blocked before it causes a warning."""
-
-
-class Severity(StrEnum):
-    """How urgent a notice or warning is. The members are ordered from most to least severe."""
-
-    CRITICAL = "critical"
-    """An operator must act now, even at night: holders cannot renew, data is at risk, or a disk is about to fill."""
-    WARNING = "warning"
-    """An operator must act, but it is not an emergency."""
-    INFO = "info"
-    """The condition is intended, or ends harmlessly by itself. The headline, `--strict` and the alerts ignore it."""
-
-    @property
-    def rank(self) -> int:
-        return list(Severity).index(self)
 
 
 class Critical(str):
@@ -51,8 +36,13 @@ class Notice:
     namespace: str = ""
     handler: str = ""
     ends_ms: int = 0
-    severity: Severity = Severity.WARNING
+    raised_to: Severity = Severity.INFO
+    """The severity of this case, if it is worse than every wait for its reason."""
     keep_all: str = ""
+
+    @property
+    def severity(self) -> Severity:
+        return min(get_row(self.kind).severity, self.raised_to, key=lambda each: each.rank)
 
 
 def format_command(name: str, *words: str) -> str:

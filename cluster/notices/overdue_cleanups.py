@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import Severity, Wait
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.notices.erasures import group_erasures
-from garbagetruck.cluster.notices.notice import BACKLOG_MS_MAX, OVERDUE_MS_MAX, Severity
+from garbagetruck.cluster.notices.notice import BACKLOG_MS_MAX, OVERDUE_MS_MAX
 from garbagetruck.cluster.status import NodeStatus
 
 OVERDUE_ROWS_MAX = 250

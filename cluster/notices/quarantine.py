@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.waits import END_WAIT_RISK, Wait
 from garbagetruck.cluster.machine.reads import Queries
-from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, Severity, format_command, format_end_time
+from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, format_command, format_end_time
 
 
 def build_restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -22,7 +22,7 @@ def build_restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Noti
             text += f", for up to {format_remaining(left_ms)} after cleanups are resumed"
         if go_on:
             text += f"; {END_WAIT_RISK}"
-        return Notice(Wait.RESTORED, text, look, go_on, namespace, ends_ms=ends_ms, severity=Severity.INFO)
+        return Notice(Wait.RESTORED, text, look, go_on, namespace, ends_ms=ends_ms)
 
     exception = ", except those of new temporary things," if machine.was_restored_recently else ""
     waits_ms = {each.name: machine.wait_left_ms(each.name) or 0 for each in machine.namespaces()}

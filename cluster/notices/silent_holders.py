@@ -8,12 +8,12 @@ from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MINUTE_MS
-from garbagetruck.base.waits import CLOSE_IF_SILENT, CLOSE_IF_SILENT_RISK, Wait
+from garbagetruck.base.waits import CLOSE_IF_SILENT, CLOSE_IF_SILENT_RISK, Severity, Wait
 from garbagetruck.cluster.machine.holders import Silence, group_by_host
 from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import IdleLoss
-from garbagetruck.cluster.notices.notice import Notice, Severity, format_command, format_end_time
+from garbagetruck.cluster.notices.notice import Notice, format_command, format_end_time
 
 # The alerts in deploy/prometheus use the same value.
 SILENT_MS_MAX = 5 * MINUTE_MS
@@ -78,7 +78,7 @@ def _summarise_silent_holders(
         ends_ms = max(map(machine.awaited_until_ms, idle))
         text += f"; one of them is {min(holders)}, and none had a lease{format_end_time(ends_ms, clock_ms)}"
     look = format_command("session list", "-n", name)
-    return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
+    return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, raised_to=severity)
 
 
 def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int) -> Notice:
@@ -97,4 +97,4 @@ def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int) -> Noti
     only_holder = [f"--holder={holders[0]}"] if len(holders) == 1 else []
     look = format_command("session list", "-n", name, *only_holder)
     go_on = format_command(CLOSE_IF_SILENT, "-n", name, *argument_words(*(each.session_id for each in sessions)))
-    return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
+    return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms)

@@ -6,7 +6,7 @@ from operator import attrgetter
 
 from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.base.waits import IN_USE_RISK, Wait
+from garbagetruck.base.waits import IN_USE_RISK, Severity, Wait
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import LIST, Notice, format_command
 
@@ -28,4 +28,5 @@ def build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Calla
         go_on = ""
         if is_named:
             go_on = format_command("cleanup now", "-n", name, "--reason", "not in use", *argument_words(oldest.name))
-        yield Notice(Wait.NOT_YET, text, format_command(LIST, "-n", name, "--outcome", "not_yet"), go_on, name)
+        look = format_command(LIST, "-n", name, "--outcome", "not_yet")
+        yield Notice(Wait.NOT_YET, text, look, go_on, name, raised_to=Severity.WARNING)

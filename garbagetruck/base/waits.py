@@ -1,12 +1,30 @@
-"""The reasons why a resource is not being cleaned up yet.
+"""The reasons why a resource is not being cleaned up yet, with one row for each.
+
+`status`, `explain`, the lists and the console take a reason's title, severity and remedy from its row. The rule that
+raises the reason adds only the facts of the case. So a new reason is one row here, and that rule.
 
 The API sends each reason as its enum value. A newer node may send values that are not listed here.
 """
 
 from enum import Enum, StrEnum, auto
-from typing import Self
+from typing import NamedTuple, Self
 
 from garbagetruck.base.commands import PROGRAM, Words, format_words, shell_quote
+
+
+class Severity(StrEnum):
+    """How urgent a wait, a notice or a warning is. The members are ordered from most to least severe."""
+
+    CRITICAL = "critical"
+    """An operator must act now, even at night: holders cannot renew, data is at risk, or a disk is about to fill."""
+    WARNING = "warning"
+    """An operator must act, but it is not an emergency."""
+    INFO = "info"
+    """The condition is intended, or ends harmlessly by itself. The headline, `--strict` and the alerts ignore it."""
+
+    @property
+    def rank(self) -> int:
+        return list(Severity).index(self)
 
 
 class EndedBy(Enum):
@@ -25,75 +43,160 @@ class EndedBy(Enum):
     PERSON = auto()
 
 
-class Wait(StrEnum):
-    """A reason why a resource is not being cleaned up yet.
+class WaitRow(NamedTuple):
+    """What is true of every wait for one reason."""
 
-    Each member has its API value, `ended_by` (what ends the wait), and `words` (a short label for tables). If the label
-    is empty, a table shows the full description instead.
-    """
-
+    title: str
+    """The reason's name for people. It is short enough for a table."""
     ended_by: EndedBy
-    words: str
+    severity: Severity = Severity.INFO
+    """The least severity. A notice ranks higher if the wait has lasted too long, or concerns too many."""
+    remedy: str = ""
+    """What an operator can do, with the commands in backticks. It is empty if there is nothing to do."""
+    is_passing: bool = False
+    """True if predictions ignore the wait, because another reason accounts for its delay, or it delays nothing."""
+    is_permanent: bool = False
+    """True if the resource is never meant to be deleted."""
 
-    def __new__(cls, value: str, ended_by: EndedBy = EndedBy.PERSON, words: str = "") -> Self:
+
+_NO_ROW = WaitRow("", EndedBy.PERSON)
+_BRAKE_REMEDY = (
+    "If the holders are cut off, repair their network. If they are gone for good, and the brake is still engaged, end"
+    " it with `cleanup resume --release-brake`."
+)
+
+
+class Wait(StrEnum):
+    """A reason why a resource is not being cleaned up yet. Each member has its API value and its row."""
+
+    row: WaitRow
+
+    def __new__(cls, value: str, row: WaitRow = _NO_ROW) -> Self:  # Without a default, mypy refuses `Wait(value)`.
         wait = str.__new__(cls, value)
         wait._value_ = value
-        wait.ended_by = ended_by
-        wait.words = words
+        wait.row = row
         return wait
 
-    LEASE = "lease", EndedBy.HOLDER, "stays while in use"
-    SILENT = "silent", EndedBy.HOLDER, "waits for a silent holder"
-    TIMER = "timer", EndedBy.HOLDER, "its timer ends"
-    TICKET = "ticket", EndedBy.HOLDER, "its ticket ends"
-    RELEASED = "released", EndedBy.HOLDER
-    GRACE = "grace", EndedBy.ROUTINE, "its grace ends"
-    SWEEP = "sweep", EndedBy.ROUTINE
-    DUE = "due", EndedBy.ROUTINE, "waits for its turn"
-    CLAIM = "claim", EndedBy.ROUTINE, "is being cleaned"
-    STRAGGLER = "straggler", EndedBy.ATTEMPT
-    FINISHED = "finished", EndedBy.ATTEMPT
-    BACKOFF = "backoff", EndedBy.RETRY, "waits for the next attempt"
-    GOES_ON = "goes_on", EndedBy.RETRY
-    NOT_YET = "not_yet", EndedBy.BACKEND
-    ACCEPTED = "accepted", EndedBy.BACKEND
-    BREAKER = "breaker", EndedBy.HANDLER, "waits for a breaker"
-    UNKNOWN_HANDLER = "unknown_handler", EndedBy.HANDLER, "waits for its handler"
-    HANDLER_DISABLED = "handler_disabled", EndedBy.HANDLER, "waits for its handler"
-    NO_WORKER = "no_worker", EndedBy.HANDLER, "waits for a worker"
-    BRAKE = "brake", EndedBy.BRAKE, "waits for a brake"
-    FLEET_BRAKE = "fleet_brake", EndedBy.BRAKE, "waits for a brake"
-    RESTORED = "restored", EndedBy.QUARANTINE
-    PAUSED = "paused", EndedBy.PERSON, "waits for a pause to end"
-    HOLD = "hold", EndedBy.PERSON, "waits for a hold to end"
-    HOLDER_REFUSED = "holder_refused", EndedBy.PERSON
-    DEAD_LETTER = "dead_letter", EndedBy.PERSON, "waits for an operator"
-    PLACE = "place", EndedBy.PERSON, "waits for its place"
-    APPROVAL = "approval", EndedBy.PERSON, "waits for an approval"
-    KEPT = "kept", EndedBy.PERSON, "never: it is kept"
-    CONTAINS_KEPT = "contains_kept", EndedBy.PERSON, "contains something kept"
-    ERASURE = "erasure", EndedBy.PERSON, "is being erased"
+    # fmt: off
+    # The resource is still in use, or may be.
+    LEASE = "lease", WaitRow("lease", EndedBy.HOLDER, is_passing=True)
+    TIMER = "timer", WaitRow("timer", EndedBy.HOLDER)
+    TICKET = "ticket", WaitRow("ticket", EndedBy.HOLDER)
+    RELEASED = "released", WaitRow("released lease", EndedBy.HOLDER)
+    SILENT = "silent", WaitRow(
+        "silent",
+        EndedBy.HOLDER,
+        remedy="Only if the holder is dead, end the wait with `session close --if-silent`.",
+        is_passing=True,
+    )
+    BRAKE = "brake", WaitRow("brake", EndedBy.BRAKE, remedy=_BRAKE_REMEDY)
+    FLEET_BRAKE = "fleet_brake", WaitRow("fleet brake", EndedBy.BRAKE, remedy=_BRAKE_REMEDY)
+    RESTORED = "restored", WaitRow(
+        "restored",
+        EndedBy.QUARANTINE,
+        remedy="Let your programs lease their resources again, and decide about the things in doubt, if there are any.",
+    )
+    HOLDER_REFUSED = "holder_refused", WaitRow(
+        "holder refused",
+        EndedBy.PERSON,
+        Severity.CRITICAL,
+        "Correct the holder's grant or certificate. Run `resource unhold` only once it is back, or gone for good.",
+    )
+
+    # The cluster does its normal work.
+    GRACE = "grace", WaitRow("grace", EndedBy.ROUTINE)
+    SWEEP = "sweep", WaitRow("backlog", EndedBy.ROUTINE, is_passing=True)
+    DUE = "due", WaitRow("due", EndedBy.ROUTINE)
+    CLAIM = "claim", WaitRow("claim", EndedBy.ROUTINE, is_passing=True)
+
+    # The cleanup has begun, but has not succeeded.
+    STRAGGLER = "straggler", WaitRow("late attempt", EndedBy.ATTEMPT, is_passing=True)
+    FINISHED = "finished", WaitRow("settled by hand", EndedBy.ATTEMPT)
+    BACKOFF = "backoff", WaitRow(
+        "failed attempt",
+        EndedBy.RETRY,
+        remedy="Fix the cause of the error. `cleanup retry` then starts the next attempt at once.",
+    )
+    GOES_ON = "goes_on", WaitRow("partly deleted", EndedBy.RETRY)
+    NOT_YET = "not_yet", WaitRow("not yet", EndedBy.BACKEND)
+    ACCEPTED = "accepted", WaitRow("accepted", EndedBy.BACKEND)
+    DEAD_LETTER = "dead_letter", WaitRow(
+        "dead letter",
+        EndedBy.PERSON,
+        Severity.WARNING,
+        "Fix the cause of the error, and run `cleanup retry`. Or leave the thing where it is, with `cleanup discard`.",
+    )
+
+    # The cleanup cannot start.
+    BREAKER = "breaker", WaitRow(
+        "breaker",
+        EndedBy.HANDLER,
+        Severity.WARNING,
+        "Repair the store in which the handler deletes. It then resumes by itself, or at once with"
+        " `cleanup close-breaker`.",
+    )
+    UNKNOWN_HANDLER = "unknown_handler", WaitRow(
+        "unknown handler", EndedBy.HANDLER, Severity.WARNING, "Configure the handler on every node."
+    )
+    HANDLER_DISABLED = "handler_disabled", WaitRow(
+        "handler disabled", EndedBy.HANDLER, Severity.WARNING, "Remove the cause, and the cleanups go on."
+    )
+    NO_WORKER = "no_worker", WaitRow(
+        "no worker",
+        EndedBy.HANDLER,
+        remedy="Unless its host is gone for good, start the worker. `handler list` shows which ones are missing.",
+    )
+    PLACE = "place", WaitRow(
+        "place", EndedBy.HANDLER, Severity.WARNING, "Remove what blocks the place. `handler list` shows that."
+    )
+    APPROVAL = "approval", WaitRow(
+        "approval", EndedBy.PERSON, Severity.WARNING, "`handler approve` shows what waits, and asks before it approves."
+    )
+
+    # Somebody wants it so.
+    PAUSED = "paused", WaitRow(
+        "paused",
+        EndedBy.PERSON,
+        Severity.WARNING,
+        "Ask whoever paused the cleanups, and then run `cleanup resume`. Until then, only a full disk purges a trash.",
+    )
+    HOLD = "hold", WaitRow(
+        "hold", EndedBy.PERSON, remedy="If whoever placed the hold agrees, remove it with `resource unhold`."
+    )
+    CONTAINS_KEPT = "contains_kept", WaitRow(
+        "contains kept",
+        EndedBy.PERSON,
+        Severity.WARNING,
+        "Make all of it temporary with `lease acquire --unkeep`, or leave it where it is with `resource forget`.",
+    )
+    KEPT = "kept", WaitRow("kept", EndedBy.PERSON, is_permanent=True)
+    NO_CLEANUP = "no_cleanup", WaitRow("no cleanup", EndedBy.HOLDER, is_permanent=True)
+    ERASURE = "erasure", WaitRow("erasure", EndedBy.PERSON, remedy="`resource explain` says what an erasure waits for.")
     """Only notices and overdue rows have this reason. It stands for an erasure, whatever that waits for."""
-    NO_CLEANUP = "no_cleanup", EndedBy.HOLDER, "has no cleanup"
+    # fmt: on
 
 
-def ended_by(*causes: EndedBy) -> frozenset[Wait]:
-    """Return the wait reasons that are ended by any of these causes."""
-    return frozenset(each for each in Wait if each.ended_by in causes)
+def get_row(kind: str) -> WaitRow:
+    """Return the row of a reason as the API has sent it. One that this version does not know gets only a title."""
+    return Wait(kind).row if kind in Wait else WaitRow(kind.replace("_", " "), EndedBy.PERSON)
 
 
-PASSING = frozenset({Wait.LEASE, Wait.SILENT, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
-"""The wait reasons that are ignored when estimating when a resource will be deleted.
+def advise(kind: str, severity: str) -> str:
+    """Return what to tell an operator about a notice of this kind and severity, or ""."""
+    row = get_row(kind)
+    if severity == Severity.INFO and row.ended_by is not EndedBy.PERSON:
+        return f"Nobody needs to act. {row.remedy}".rstrip()
+    return row.remedy
 
-A reason is listed here if another reason already accounts for its delay, if it takes no time, or if it does not delay
-the actual deletion.
-"""
-PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
-"""The wait reasons which mean that the resource is never meant to be deleted."""
-ROUTINE = ended_by(EndedBy.ROUTINE)
-"""The wait reasons that are part of normal operation, and need no warning."""
-REPEATED = ended_by(EndedBy.RETRY, EndedBy.BACKEND)
-"""The wait reasons that end when the cluster calls the cleanup's handler again."""
+
+PASSING = frozenset(each for each in Wait if each.row.is_passing)
+PERMANENT = frozenset(each for each in Wait if each.row.is_permanent)
+ROUTINE = frozenset(each for each in Wait if each.row.ended_by is EndedBy.ROUTINE)
+REPEATED = frozenset(each for each in Wait if each.row.ended_by in (EndedBy.RETRY, EndedBy.BACKEND))
+"""The reasons that end when the cluster calls the cleanup's handler again."""
+
+# -- Advice that several rules and commands share ----------------------------------------------------------------------
+
 LEASE_TO_KEEP = "lease acquire --existing --ttl 10m -o name"
 """The command that takes short leases on resources by name, and prints the leases.
 

@@ -1,4 +1,4 @@
-"""Reads the numbers in those of the cluster's texts that have no structured fields.
+"""Reads those of the cluster's texts that have no structured fields.
 
 These are the sentences in the replicated state, which never change. Each function here reads only a fixed part, where
 no user's text can be. Do not add anything for a new message. Give that message fields instead, as
@@ -8,6 +8,16 @@ docs/reference/errors.md describes.
 import re
 
 from garbagetruck.base.durations import format_remaining
+
+ROWS_DECIDE = "rows decide what becomes of it: "
+"""FORMAT: it begins the stored detail of a resource that was forgotten because a row needed its file."""
+LEFT_TO_ROWS = "left to the rows"
+"""What is shown instead of that detail, which is no longer true once the row has gone."""
+
+
+def is_left_to_rows(detail: str) -> bool:
+    """Return True if an event's detail says that a row needed the file when its cleanup was due."""
+    return detail.startswith(ROWS_DECIDE)
 
 
 def read_ms(detail: str, name: str) -> int | None:

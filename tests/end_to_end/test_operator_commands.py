@@ -297,8 +297,8 @@ def keeps(operator):
     erased, given_up = operator.abandon("erased"), operator.abandon("given-up")
     preview = operator.follow(operator.until_told("2 orphans whose target contains"), "cleanup preview")
     assert preview.count("garbagetruck lease acquire --unkeep") == 2
-    operator.follow(explained(operator, "given-up", "contains_kept"), "resource forget")
-    operator.follow(explained(operator, "erased", "contains_kept"), "--unkeep")
+    operator.follow(explained(operator, "given-up", "(contains kept)"), "resource forget")
+    operator.follow(explained(operator, "erased", "(contains kept)"), "--unkeep")
     operator.follow(explained(operator, "alone", "temporary again"), "--unkeep", HANDLER__VALUE="file:path=alone")
     until_gone(erased, operator.site.root / "alone")
     assert ((given_up / "kept").exists(), list(operator.app.resources.list())) == (True, [])

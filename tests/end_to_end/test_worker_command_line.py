@@ -97,7 +97,7 @@ def test_command_worker_runs_waiting_cleanup(run, start, tmp_path):
     assert "garbagetruck handler list" in status
     run("status --strict", exits=1)
     assert "no_worker" in run("cleanup list")[0]
-    assert "no_worker: " in run("resource explain", "text\u202e")[0]
+    assert "blocked (no worker)" in run("resource explain", "text\u202e")[0]
     table, advice = run("handler list")
     assert ["worker", "worker", "0", "0", "1", "no", "worker"] in [line.split() for line in table.splitlines()]
     assert "text\\u202e" in run(advice.split("`")[1].removeprefix("garbagetruck "))[0]

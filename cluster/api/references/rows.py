@@ -168,19 +168,24 @@ async def explain_subject(call: Call, subject: Subject, clock_ms: int) -> resour
     if subject.tracking not in (Tracking.KEPT, Tracking.TO_BE_ERASED):
         is_surprise = holding.standing in (Standing.EXCESS, Standing.WANTED_BACK)
         message.awaits_approval = is_surprise and not _is_returning(place, holding.standing)
-        _add_time_of_going(message, holding, clock_ms, machine.time_of_day(clock_ms))
+        _add_time_of_going(message, holding, clock_ms, machine)
     namespace = machine.namespace(place.namespace)
-    when = _describe_time_of_going(message, namespace.cleanup.grace_ms_min if namespace else 0)
-    message.description = describe_file(subject, holding, presence, when)
+    has_own_grace = subject.tracking is Tracking.TO_BE_CLEANED  # That one does not wait for the undo window.
+    grace_ms = namespace.cleanup.grace_ms_min if namespace and not has_own_grace else 0
+    message.description = describe_file(subject, holding, presence, _describe_time_of_going(message, grace_ms))
+    is_paused = machine.cleanups_paused or (namespace is not None and namespace.paused)
+    is_going = holding.standing is not None and holding.standing.is_going and presence is not Presence.ABSENT
+    if is_paused and is_going and subject.tracking is Tracking.UNTRACKED:  # A resource has the pause as an obstacle.
+        message.description += "; but cleanups are paused"
     return message
 
 
-def _add_time_of_going(message: resource_pb2.FileRows, holding: Holding, clock_ms: int, now_wall_ms: int) -> None:
+def _add_time_of_going(message: resource_pb2.FileRows, holding: Holding, clock_ms: int, machine: Machine) -> None:
     if holding.goes_ms is None:
         return
     message.undo_left_ms = 0 if holding.standing is Standing.DUE else max(0, holding.goes_ms - clock_ms)
-    if message.undo_left_ms and now_wall_ms:
-        message.undo_until_wall_ms = now_wall_ms + message.undo_left_ms
+    if message.undo_left_ms:
+        message.undo_until_wall_ms = machine.time_of_day(holding.goes_ms)
 
 
 # -- Words -------------------------------------------------------------------------------------------------------------

@@ -19,7 +19,17 @@ from garbagetruck.cluster.machine.cleaning import stopping
 from garbagetruck.cluster.machine.cleaning.stopping import IN_DOUBT_MESSAGE
 from garbagetruck.cluster.machine.erasure_marks import CANCEL_COMMAND, ERASE_COMMAND
 from garbagetruck.cluster.machine.holders import brakes
-from garbagetruck.cluster.machine.records import AnswerKind, Hold, Lease, Resource, ResourceState, Revival, sentences
+from garbagetruck.cluster.machine.records import (
+    REFUSAL_HOLDS,
+    AnswerKind,
+    Cause,
+    Hold,
+    Lease,
+    Resource,
+    ResourceState,
+    Revival,
+    sentences,
+)
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP
 from garbagetruck.cluster.machine.state import State, kinds
 
@@ -37,15 +47,19 @@ class Obstacle:
     """The cluster time at which the obstacle ends by itself, or 0 if it does not."""
     advice: tuple[str, ...] = ()
     """The commands that the description recommends."""
+    grace_ends_ms: int = 0
+    """When the grace that follows the obstacle ends, or 0 if none follows."""
 
     @property
     def ends_ms(self) -> int:
-        """When this obstacle to the cleanup is known to end, or 0 if that is unknown.
+        """When the cleanup may start as far as this obstacle goes, or 0 if that is unknown.
 
         The result is 0 if the cleanup waits for the handler's backend, because `until_ms` is then only the time of the
         next poll.
         """
-        return 0 if self.kind.ended_by is EndedBy.BACKEND else self.until_ms
+        if self.kind.row.ended_by is EndedBy.BACKEND:
+            return 0
+        return self.grace_ends_ms or self.until_ms
 
 
 def find_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
@@ -92,7 +106,7 @@ def postponed_until_ms(state: State, resource: Resource, until_ms: int) -> int:
     Return 0 if there is none.
     """
     return max(
-        (each.until_ms for each in _find_external_obstacles(state, resource) if each.until_ms <= until_ms), default=0
+        (each.ends_ms for each in _find_external_obstacles(state, resource) if each.ends_ms <= until_ms), default=0
     )
 
 
@@ -126,17 +140,17 @@ def _find_holds_of_guests(state: State, resource: Resource) -> Iterator[Obstacle
 
 
 def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
-    """Return the obstacle that describes a hold.
-
-    If the hold has an end time, the obstacle lasts until the end of the grace that follows the hold.
-    """
+    """Return the obstacle that describes a hold."""
+    kind = Wait.HOLDER_REFUSED if hold.id in REFUSAL_HOLDS else Wait.HOLD
     name = f"hold {hold.id!r} by {hold.actor}" if hold.actor else f"hold {hold.id!r}"
     reason = hold.reason or "no reason given"
     until_ms = dict(resource.hold_ends).get(hold.id)
     if until_ms is None:
-        return Obstacle(Wait.HOLD, f"{name} prevents its cleanup: {reason}")
+        return Obstacle(kind, f"{name} prevents its cleanup: {reason}")
     grace_ends_ms = resources.grace_ends_ms(state, resource, until_ms)
-    return Obstacle(Wait.HOLD, f"{name} prevents its cleanup for a set time: {reason}", grace_ends_ms)
+    return Obstacle(
+        kind, f"{name} prevents its cleanup for a set time: {reason}", until_ms, grace_ends_ms=grace_ends_ms
+    )
 
 
 def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
@@ -275,8 +289,13 @@ def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
         return Obstacle(Wait.GRACE, "it is erased as soon as no program can still be using it", resource.due_ms)
     if resource.grace_ended:
         return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
-    last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
-    why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
+    if resource.held_until_ms > resource.orphaned_ms:
+        last = "its last hold"
+    elif resource.why is not None and resource.why.cause is Cause.DROPPED:
+        last = "its undo window"
+    else:
+        last = "its last lease"
+    why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after {last}"
     return Obstacle(Wait.GRACE, why, resource.due_ms)
 
 
@@ -306,7 +325,8 @@ def _build_retry_obstacle(state: State, resource: Resource) -> Obstacle:
     if answer.is_locked and resource.erasure_id:
         return Obstacle(Wait.NOT_YET, answer.because, resource.due_ms)
     if answer.is_locked:
-        why = f"{answer.because}; `{CLEANUP_NOW_COMMAND}` deletes it anyway, {IN_USE_RISK}"
+        overrule = f"`{CLEANUP_NOW_COMMAND}` deletes it anyway, {IN_USE_RISK}"
+        why = f"{answer.because}; it goes once that program ends; {overrule}"
         return Obstacle(Wait.NOT_YET, why, resource.due_ms, (CLEANUP_NOW_COMMAND,))
     is_accepted = answer.kind is AnswerKind.ACCEPTED
     detail = (

@@ -38,13 +38,15 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     if is_live:
         relevant.append(expected_end_from_leases(state, resource))
     # Ignore an unavailable handler if there are other obstacles, because it may recover before they end.
-    relevant = [each for each in relevant if each.kind.ended_by is not EndedBy.HANDLER] or relevant
+    relevant = [each for each in relevant if each.kind.row.ended_by is not EndedBy.HANDLER] or relevant
     if open_ended := next((each for each in relevant if not each.ends_ms), None):
         return Obstacle(open_ended.kind, open_ended.description, advice=open_ended.advice)
     due = Obstacle(Wait.DUE, "it waits for its turn", max(1, resource.due_ms))
-    last = max(relevant, key=lambda each: each.until_ms, default=due)
-    if last.kind is Wait.HOLD and resource.holds:  # No grace follows the hold of a guest.
-        return Obstacle(Wait.HOLD, _describe_with_grace(state, resource, "its hold ends"), last.until_ms)
+    last = max(relevant, key=lambda each: each.ends_ms, default=due)
+    if last.grace_ends_ms:
+        return Obstacle(last.kind, _describe_with_grace(state, resource, "its hold ends"), last.grace_ends_ms)
+    if last.kind is Wait.GRACE and resource.lost_a_lease and not resource.grace_ended:
+        return Obstacle(last.kind, last.description + _describe_possible_lock(resource), last.until_ms)
     return last
 
 
@@ -56,7 +58,7 @@ def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
     lease_kind = kinds.kind_of(state, last)
     if lease_kind is TICKET:
         kind = Wait.TICKET
-        event = Wait.TICKET.words
+        event = "its ticket ends"
     elif silence := holders.find_silence(state, last.session_id):
         kind = Wait.SILENT
         event = f"the wait for the silent holder {last.holder} ends"
@@ -68,7 +70,18 @@ def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
         kind = Wait.TIMER
         event = f"the timer lease of {last.holder} runs out"
     description = _describe_with_grace(state, resource, event)
+    if kind is Wait.SILENT:
+        description += _describe_possible_lock(resource)
     return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
+
+
+def _describe_possible_lock(resource: Resource) -> str:
+    """Return a clause, with its semicolon, for a resource whose holder may only be stopped, or "" if it has no lock.
+
+    The handler looks for a lock only once the cleanup is due, so no earlier prediction can know of one.
+    """
+    is_file = resource.cleanup is not None and resource.cleanup.target.startswith("file:")
+    return "; if a stopped program has locked the file, it stays until that program ends" if is_file else ""
 
 
 def _describe_with_grace(state: State, resource: Resource, event: str) -> str:

@@ -11,7 +11,7 @@ are not stored, so their text is written where they arise, and may change.
 from collections.abc import Iterable, Mapping
 from typing import NewType
 
-from garbagetruck.base.wording import reword_duration
+from garbagetruck.base import wording
 from garbagetruck.cluster.machine.records.attempts import Claim
 from garbagetruck.cluster.machine.records.events import Event, EventType
 from garbagetruck.cluster.machine.records.leases import EndReason
@@ -74,7 +74,7 @@ def describe_keep_after_partial_deletion(because: str) -> Sentence:
 
 
 def describe_referenced(because: str) -> Sentence:
-    return Sentence(f"rows decide what becomes of it: {because}")
+    return Sentence(f"{wording.ROWS_DECIDE}{because}")
 
 
 def describe_reference_after_partial_deletion(because: str) -> Sentence:
@@ -87,7 +87,7 @@ def describe_only_protected() -> Sentence:
 
 def is_left_to_rows(detail: str) -> bool:
     """Return True if an event's detail says that a resource was forgotten because rows decide about its file."""
-    return detail.startswith(describe_referenced("")) or detail == describe_only_protected()
+    return wording.is_left_to_rows(detail) or detail == describe_only_protected()
 
 
 def describe_place_ended(actor: str) -> Sentence:
@@ -450,7 +450,7 @@ def format_event_detail(event: Event) -> str:
         return format_pause_reason(event.detail)
     if event.type is EventType.BRAKE_ENGAGED:
         return format_brake_reason(event.detail)
-    return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
+    return wording.reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
 
 
 def format_pause_reason(reason: str) -> str:
@@ -462,7 +462,7 @@ def format_pause_reason(reason: str) -> str:
     before, mark, after = reason.partition(" ms after that")
     is_from_restore = mark and reason.startswith("restored from ")
     if is_from_restore:
-        wait = reword_duration(f"{before} ms")
+        wait = wording.reword_duration(f"{before} ms")
         return f"{wait} after that{after}"
     return reason
 
@@ -470,4 +470,4 @@ def format_pause_reason(reason: str) -> str:
 def format_brake_reason(reason: str) -> str:
     """Return the reason of a namespace's brake for display, with its duration formatted like `20m27s`."""
     losses, comma, silences = reason.partition(", and ")
-    return f"{reword_duration(losses)}{comma}{silences}"
+    return f"{wording.reword_duration(losses)}{comma}{silences}"

@@ -4,22 +4,31 @@ import asyncio
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from aiohttp import web
 
-from garbagetruck.base.commands import PROGRAM, decode_words, format_words
+from garbagetruck.base.outlooks import describe_fate, list_causes, list_remedies
 from garbagetruck.base.place_wording import merge_declarations
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import HOUR_MS
-from garbagetruck.base.waits import EndedBy, Wait, ended_by
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.reads import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
+from garbagetruck.cluster.observe.console.problems import (
+    Overdue,
+    Problem,
+    get_level,
+    list_all_problems,
+    list_cleanup_problems,
+    list_cluster_problems,
+    list_overdue_cleanups,
+    severity_sort_key,
+)
 from garbagetruck.cluster.observe.console.rendering import (
-    build_resource_url,
     build_url,
     format_enum_constant,
     format_timestamp,
@@ -36,8 +45,6 @@ from garbagetruck.cluster.observe.console.visit import (
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 HOLDERS_COMPARED_MAX = 1_000
-OVERDUE_MS_MIN = 60_000
-"""How long a cleanup must have been due before the console shows it as overdue. Shorter delays are normal."""
 RECENT_HISTORY_MS = HOUR_MS
 """How far back the overview page searches the history if the visitor may read only part of the cluster.
 
@@ -46,70 +53,8 @@ The period is limited because the storage has to scan every row to find those th
 WITHIN_DEFAULT = "7d"
 EXPIRY_LEVELS = {Urgency.NONE: "", Urgency.SOON: "warn", Urgency.NOW: "warn", Urgency.CRITICAL: "bad"}
 
-BRAKE_ADVICE = (
-    "The silent holders' resources are safe for now. Repair their network connection, or release the brake if the "
-    "holders are gone."
-)
-NOTICES = {
-    Wait.FLEET_BRAKE: ("The cluster-wide brake holds cleanups back", BRAKE_ADVICE),
-    Wait.BRAKE: ("A brake holds cleanups back", BRAKE_ADVICE),
-    Wait.SILENT: (
-        "Holders have gone silent",
-        "Their resources are safe for now. The holders may be stopped or cut off. End the wait only if they are dead.",
-    ),
-    Wait.RESTORED: (
-        "The cluster was restored",
-        "Cleanups wait, so that your programs can lease their resources again.",
-    ),
-    Wait.PAUSED: (
-        "Cleanups are paused",
-        "No paused cleanup starts until somebody ends the pause. A trash is purged only if its disk is nearly full.",
-    ),
-    Wait.BREAKER: (
-        "A handler keeps failing",
-        "The handler's targets are not deleted for now. Fix the cause, and its cleanups resume automatically.",
-    ),
-    Wait.NO_WORKER: ("Cleanups wait for a worker", "Their targets stay in place. Start a worker for this handler."),
-    Wait.HOLDER_REFUSED: (
-        "Holders were not allowed to renew",
-        "Their resources are held, so nothing is lost. Correct their grants or certificates.",
-    ),
-    Wait.DEAD_LETTER: (
-        "Some cleanups have failed permanently",
-        "A dead letter is not retried automatically, so its target may still exist.",
-    ),
-    Wait.CONTAINS_KEPT: (
-        "Some orphans stay, because they contain something kept",
-        "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
-    ),
-    Wait.PLACE: ("Nothing is deleted in a place", ""),
-    Wait.APPROVAL: ("A place needs an approval", "The command shows what waits, and asks before it approves."),
-    Wait.NOT_YET: ("Some cleanups are postponed", ""),
-    Wait.ERASURE: ("Erasures are waiting", "Their things are not erased yet, and nobody can lease or keep them."),
-    "finds_nothing": (
-        "Cleanups find nothing to delete",
-        "Check the cleanups' targets: if they are wrong, the real data is piling up elsewhere.",
-    ),
-}
-"""The (title, advice) to show for each `CleanupNotice.kind`. The advice explains the effect on data, and what to do."""
-BRAKE_WAITS = ended_by(EndedBy.BRAKE)
-HANDLER_WAITS = ended_by(EndedBy.HANDLER)
-PLACE_WAITS = (Wait.PLACE, Wait.APPROVAL)
-ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
-"""The kinds of cleanup notice that the cluster's status also reports as warnings."""
-ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
-ACTIONS |= dict.fromkeys(BRAKE_WAITS, ("release-brake", "Release the brake"))
 ACTIONS_UNDER_ERASURE = ("retry", "keep-for", "hold")
 """The actions for a resource that is being erased. The cluster refuses the others, or they change nothing."""
-LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
-"""The CSS class for each severity, from the most severe to the least."""
-VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
-"""Maps the reason why a cleanup is waiting to the tab of the cleanups page that lists such cleanups.
-
-Reasons without an entry use the "due" tab. Holds map to "", the overview tab, because a held resource can be in any
-state.
-"""
-VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
 EVENT_TYPES = {format_enum_constant(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
@@ -122,32 +67,6 @@ STATES = {
 
 Live resources have no such field. Their number is the total minus the other states.
 """
-
-
-class Problem(NamedTuple):
-    """A warning or notice that a page shows, with a link to more details or to the action that resolves it."""
-
-    level: str
-    """The CSS class for the problem's severity: one of the values of `LEVELS`."""
-    title: str
-    description: str
-    link: str
-    label: str
-    meaning: str = ""
-    """Advice that explains what the problem means for the user's data, and what to do."""
-    kind: str = ""
-    commands: tuple[tuple[str, str], ...] = ()
-    """The advised commands, each after the words that introduce it."""
-
-
-class Overdue(NamedTuple):
-    """How long the oldest late cleanup has been due, for one namespace and one reason for waiting."""
-
-    level: str
-    namespace: str
-    reason: str
-    age_ms: int
-    link: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,123 +120,6 @@ PREVIEWED_NAMESPACES_MAX = 50
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
 
 
-def list_all_problems(status: Any) -> list[Problem]:
-    """Return the cluster's warnings and cleanup notices from a `ClusterStatus`, the most severe first."""
-    notices = [each for each in list_cleanup_problems(status.cleanup) if each.kind not in ALSO_WARNINGS]
-    noticed = {each.description for each in notices}
-    warnings = [each for each in list_cluster_problems(status) if each.description not in noticed]
-    return sorted(warnings + notices, key=_severity_sort_key)
-
-
-def list_cluster_problems(status: Any) -> list[Problem]:
-    """Return the warnings in a `ClusterStatus` as problems, the most severe first."""
-    title = "The cluster needs attention" if status.leader_id else "The cluster has no leader"
-    levels = {each: "bad" if each in status.critical_warnings else "warn" for each in status.warnings}
-    found = []
-    for text, level in levels.items():
-        advice = status.warning_advice.get(text)
-        commands = (("In full:", _format_command(advice)),) if advice else ()
-        found.append(Problem(level, title, text, "/cluster", "Show the cluster", commands=commands))
-    return sorted(found, key=_severity_sort_key)
-
-
-def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
-    """Return the notices in a `CleanupStatus` as problems, the most severe first.
-
-    If `namespace` is given, skip the notices that concern other namespaces.
-    """
-    found = []
-    for each in (*status.held_back, *status.finds_nothing):
-        if namespace and each.namespace not in ("", namespace):
-            continue
-        title, meaning = NOTICES.get(each.kind, ("Cleanups are held back", ""))
-        action, label = ACTIONS.get(each.kind, ("", ""))
-        if action and each.go_on:
-            button = build_url(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
-        elif each.kind == Wait.SILENT and each.go_on:
-            words = decode_words(each.go_on)
-            session_ids = " ".join(words[words.index("-n") + 2 :])
-            button = build_url("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
-        elif each.kind in HANDLER_WAITS or each.kind in PLACE_WAITS:
-            button = build_url("/handlers", name=each.handler), "Show the handler"
-        elif each.kind == Wait.ERASURE:
-            button = _build_erasure_button(each)
-        elif each.kind == "finds_nothing":
-            button = build_url("/history", ns=each.namespace), "Show the targets"
-        else:
-            button = _build_waiting_cleanups_url(each.namespace, each.kind), "Show the cleanups"
-        if action and not each.go_on:  # Omit the standard advice if no command can currently end this wait.
-            meaning = ""
-        if each.kind == Wait.RESTORED and each.go_on:  # The words that introduce its command say it all.
-            meaning = ""
-        commands = tuple(_iter_notice_commands(each))
-        found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind, commands))
-    return sorted(found, key=_severity_sort_key)
-
-
-def _build_erasure_button(notice: Any) -> tuple[str, str]:
-    """Return the URL and the label that lead to the oldest erasure of a notice, if the visitor may see its name."""
-    words = decode_words(notice.look)
-    if "explain" in words[:2]:
-        return build_resource_url(notice.namespace, words[-1]), "Show the oldest"
-    return _build_waiting_cleanups_url(notice.namespace, notice.kind), "Show the resources"
-
-
-def _iter_notice_commands(notice: Any) -> Iterator[tuple[str, str]]:
-    """Yield the commands that a page shows with a notice, each after the words that introduce it."""
-    if notice.keep_all:
-        yield "To keep them all, run", notice.keep_all
-    if notice.kind == Wait.RESTORED and notice.go_on:
-        yield "Once nobody needs the waiting resources, end the wait with", _format_command(notice.go_on)
-    if notice.kind == Wait.SILENT and notice.go_on:
-        yield "The command for that is", _format_command(notice.go_on)
-    if notice.kind in PLACE_WAITS and notice.go_on:
-        yield "In full:", _format_command(notice.go_on)
-
-
-def _format_command(field: str) -> str:
-    return format_words((PROGRAM, *decode_words(field)))
-
-
-def list_overdue_cleanups(status: Any, namespace: str = "") -> list[Overdue]:
-    """Return the cleanups in a `CleanupStatus` that have been due for too long, the worst first.
-
-    Each row gives the age of the oldest cleanup for one namespace and one reason for waiting. If `namespace` is given,
-    only its rows are returned.
-    """
-    return [
-        Overdue(
-            _severity_css_class(each),
-            each.namespace,
-            each.reason,
-            each.age_ms,
-            _build_waiting_cleanups_url(each.namespace, each.reason),
-        )
-        for each in status.overdue
-        if each.age_ms >= OVERDUE_MS_MIN and namespace in ("", each.namespace)
-    ]
-
-
-def _build_waiting_cleanups_url(namespace: str, reason: str) -> str:
-    """Return the URL of the page that lists the cleanups waiting for this reason."""
-    if reason == Wait.ERASURE:  # A resource that is being erased may still be in use, and then has no cleanup yet.
-        return build_url("/resources", ns=namespace)
-    return build_url("/cleanups", ns=namespace, view=VIEWS.get(reason, "due"))
-
-
-def _severity_css_class(notice: Any) -> str:
-    """Return the CSS class for the severity that the API gave to a notice or an overdue cleanup.
-
-    Using the API's severity keeps the console consistent with `garbagetruck status` and the alerts.
-    """
-    return LEVELS.get(notice.severity, "warn")
-
-
-def _severity_sort_key(each: Problem | Overdue) -> int:
-    """Return a sort key that puts the most severe problems first."""
-    return list(LEVELS.values()).index(each.level)
-
-
 async def now(visit: Visit) -> Context:
     """Fetch the overview page: current problems, charts, free space, refused calls and the latest finished cleanups."""
     status = (await visit.call("ClusterService.GetStatus")).status
@@ -333,7 +135,7 @@ async def now(visit: Visit) -> Context:
         "places": merge_declarations(status.places),
         "problems": found,
         "overdue": late,
-        "worst": min(ranked, key=_severity_sort_key, default=None),
+        "worst": min(ranked, key=severity_sort_key, default=None),
         "curves": visit.curves.get_series(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
         "cleaned": await fetch_finished_cleanups(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms)
@@ -483,7 +285,16 @@ async def resource(visit: Visit) -> Context:
     if record.erasure:
         actions = tuple(each for each in actions if each in ACTIONS_UNDER_ERASURE)
     endings = await _fetch_history_rows(visit, story) if state in ("", "cleaned") else []
-    return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
+    causes = list_causes(record.expected_end, story.obstacles, story.summary) if record.expected_end.kind else []
+    return {
+        "story": story,
+        "state": state,
+        "outlook": describe_fate(record, story.rows) if causes else None,
+        "causes": causes,
+        "remedies": list_remedies(causes),
+        "actions": actions,
+        "endings": endings,
+    }
 
 
 async def _fetch_explanation(visit: Visit) -> Any:
@@ -586,7 +397,7 @@ async def cluster(visit: Visit) -> Context:
         for each in node.access.expiries
     )
     by_id = {each.id: each for each in members}
-    held_back = [_severity_css_class(each) for each in status.cleanup.held_back if each.severity != "info"]
+    held_back = [get_level(each) for each in status.cleanup.held_back if each.severity != "info"]
     return {
         "problems": list_cluster_problems(status),
         "held_back": held_back,

@@ -17,11 +17,12 @@ lazy import jinja2  # Most nodes never render a page.
 
 from garbagetruck.base import history, place_wording, wording
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.outlooks import describe_expected_end
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.targets import normalize_for_search
-from garbagetruck.base.waits import REPEATED, Wait
+from garbagetruck.base.waits import Severity, Wait, get_row
 from garbagetruck.cluster.machine.reads import normalise_for_search
 from garbagetruck.v1 import event_pb2
 
@@ -31,6 +32,8 @@ INVISIBLE = re.compile(
     r"\U000e0000-\U000e007f]"
 )
 """Matches the control and formatting characters that could hide or reorder text on a page."""
+LEVELS: frozendict[str, str] = frozendict({Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INFO: "note"})
+"""The CSS class for each severity, from the most severe to the least."""
 CURVE_WIDTH = 60
 CURVE_HEIGHT = 20
 
@@ -48,7 +51,8 @@ def get_template_environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.globals.update(link=build_url, resource_link=build_resource_url, place_wording=place_wording)
-    environment.globals.update(Wait=Wait, REPEATED=REPEATED, wait_words={each: each.words for each in Wait})
+    environment.globals.update(Wait=Wait, get_row=get_row, describe_expected_end=describe_expected_end)
+    environment.globals.update(SEVERITY_LEVELS=LEVELS, wording=wording)
     environment.filters.update(
         number="{:,}".format,
         counted=counted,

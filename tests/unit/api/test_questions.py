@@ -40,10 +40,9 @@ async def test_commands_say_who_is_asked(site):
 
 async def test_console_says_who_is_asked(site):
     page = await site.get("/r/default/row")
-    assert "The database is asked in 10m" in page.text
-    assert "It goes" not in page.text
+    assert "It goes in 10m, if the database agrees" in page.text
     for path in "/resources", "/cleanups", "/cleanups?view=coming":
-        assert (await site.get(path)).text.count(ASKED) == 1
+        assert (await site.get(path)).text.count("in 10m (grace), if the database agrees") == 1
     assert f"1 resource may stay, because {ASKED}" in (await site.follow("/r/default/row", "/do/now")).text
     site.wait(600_001)
     assert "It goes now, if the database agrees" in (await site.get("/r/default/row")).text

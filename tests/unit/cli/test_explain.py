@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.commands.resource import explanation_to_json, format_explanation_lines
+from garbagetruck.cli.arguments.flags import Invocation, Output
 from garbagetruck.cli.output.events import format_event_detail
 from garbagetruck.cli.output.render import format_local_time
 from garbagetruck.cli.output.shapes import format_utc
+from garbagetruck.cli.output.stories import explanation_to_json, format_explanation_lines
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import ReportCleanup
@@ -17,7 +17,7 @@ from tests.support.orphans import claim, trashed
 from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
-OF_R = Invocation(resource="r")
+OF_R = Invocation(resource="r", output=Output.WIDE)
 
 
 def lease(name: str, *, session: str = "", created_ms: int = 0, renewed_ms: int = 0, ended_ms: int = 0) -> LeaseSummary:

@@ -35,7 +35,7 @@ async def test_i13_cleanup_in_a_blocked_place_is_not_blamed_on_its_handler(api):
     due = api.gateway.machine.resource("default", "photos/1.jpg")
     api.gateway.apply(PostponeCleanup("default", due.name, due.generation, due.revision, "no answer", DAY_MS))
     said = await output_of(api, "status")
-    assert ("(not_yet)" in said, 'handlers say "not yet"' in said) == (True, True)
+    assert ("(not yet)" in said, 'handlers say "not yet"' in said) == (True, True)
     seeing(api, replace(PHOTOS, problem="no answer"), PHOTOS, PHOTOS)
     said = await output_of(api, "status", exits=1)
     assert "degraded, cleanups are held back (place)" in said

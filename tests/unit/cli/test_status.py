@@ -198,7 +198,7 @@ async def test_the_leader_explains_an_overdue_thing(api, leader, reason):
     due_for(api, DAY_MS)
     report(api, "n1", **leader)
     told = await output_of(api, "status", int("handler" in reason))
-    assert f"overdue: in namespace default, the oldest cleanup has been due for 1d ({reason})" in told
+    assert f"overdue: in namespace default, the oldest cleanup has been due for 1d ({reason.replace('_', ' ')})" in told
 
 
 @pytest.mark.parametrize(

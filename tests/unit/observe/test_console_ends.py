@@ -30,10 +30,10 @@ async def test_each_row_tells_its_age_and_end(site):
     await site.lease("timer", ttl_ms=3 * HOUR_MS)
     await site.lease("grace", grace_ms=2 * DAY_MS, release=True)
     rows = await rows_of(site, "/resources")
-    assert re.fullmatch(r"used live h \w+ stays while in use", rows["used"])
-    assert re.fullmatch(r"timer live h \w+ in 3h · its timer ends", rows["timer"])
-    assert re.fullmatch(r"grace orphaned \w+ in 2d · its grace ends", rows["grace"])
-    assert "It goes in 3h, at" in (await site.get("/r/default/timer")).text
+    assert re.fullmatch(r"used live h \w+ after its use", rows["used"])
+    assert re.fullmatch(r"timer live h \w+ in 3h \(timer\)", rows["timer"])
+    assert re.fullmatch(r"grace orphaned \w+ in 2d \(grace\)", rows["grace"])
+    assert "It goes in 3h" in (await site.get("/r/default/timer")).text
     assert "It stays while it is in use" in (await site.get("/r/default/used")).text
 
 
@@ -45,10 +45,10 @@ async def test_due_says_what_it_waits_for(site, path):
     token = claim(site.api, "failed").token
     site.api.gateway.apply(ReportCleanup("default", "failed", token, ReportResult.FAILED, "timed out", 60_000))
     rows = await rows_of(site, path)
-    waits = [rows[each].partition("waits for ")[2] for each in ("turn", "held", "failed")]
-    assert waits == ["its turn", "a hold to end", "the next attempt"]
+    for name, end in ("turn", "now"), ("held", "blocked (hold)"), ("failed", "next try in 1m (failed attempt)"):
+        assert rows[name].endswith(end)
     site.api.gateway.apply(PauseCleanups(site.api.gateway.clock_ms, "", "", "", "look first"))
-    assert (await rows_of(site, path))["turn"].endswith("waits for a pause to end")
+    assert (await rows_of(site, path))["turn"].endswith("blocked (paused) warning")
 
 
 async def test_ending_soon_lists_timers_in_order(site):

@@ -63,7 +63,7 @@ async def test_truncated_worker_list_shows_contested_first(site):
 async def test_absent_worker_notice_links_to_handler(site):
     site.api.peers.local_status, site.facts = site.status, {"absent_workers": (("scratch", 7),)}
     leader_has(site, scratch(absent=["h1"]))
-    assert (await site.get("/")).text.startswith("Cleanups wait for a worker")
+    assert (await site.get("/")).text.startswith("No worker")
     assert "Absent hosts of scratch" in (await site.follow("/", "/handlers?name=scratch")).text
 
 

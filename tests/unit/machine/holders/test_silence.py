@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.records import REFUSED_HOLD, BrakeSettings
 from garbagetruck.cluster.machine.records.operations import CloseSession, NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Reason
@@ -224,7 +223,7 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     assert "7 did so at the same time" in hosts.notices()[0].description
     assert hosts.log.machine.count_cut_off_holders() == {"default": 7, "": 7}
     hosts.skip(10 * MINUTE_MS)
-    assert (hosts.notices()[0].severity, hosts.is_braked()) == (notices.Severity.CRITICAL, False)
+    assert (hosts.notices()[0].severity, hosts.is_braked()) == ("critical", False)
     hosts.skip(HOUR_MS)
     assert hosts.is_braked()
     assert not hosts.ready()
