@@ -101,7 +101,8 @@ STILL_UNDECIDED = (
 )
 MAY_BE_IN_USE = f"{MADE_AGAIN}, so it stays; if nobody needs it, run `cleanup retry`, and otherwise `cleanup discard`"
 FOLDER_NOT_ERASED = (
-    "it is a folder that has no resource and was not kept, so it is not erased; cancel this erasure, and name its files"
+    "a file was to be erased, but it is a folder now; "
+    "cancel this erasure, and use `erase --prefix` if the folder is to go"
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
@@ -332,7 +333,7 @@ class Attempt:
         return resource.interrupted is not None or (was_target_found(first) and found != first)
 
     def _is_unnamed_folder(self, found: str | CleanupResult) -> bool:
-        """Return True if an erasure has found a folder that had no resource, and was not kept."""
+        """Return True if the erasure of a file has found a folder."""
         erasure = self._context.ledger.erasure(self._resource)
         return (
             erasure is not None and not erasure.may_be_folder and isinstance(found, str) and is_folder_identity(found)
