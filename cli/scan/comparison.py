@@ -35,6 +35,7 @@ from garbagetruck.cli.scan.progress import Advance
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Cleanup, Inspection, Standing, TargetStanding, Truck
+from garbagetruck.client.calls.targets import ColumnWithMissing, merge_columns
 from garbagetruck.survey.lists.mentions import Mentions, needs_separate_search
 from garbagetruck.survey.places.folder import LINK
 from garbagetruck.survey.places.interface import Skipped
@@ -67,6 +68,8 @@ class Comparison:
 
         It is stored because it tells how far back the cluster's records of kept files reach.
         """
+        self.columns_with_missing: tuple[ColumnWithMissing, ...] = ()
+        """What the cluster's surveys have found in the places of the scanned things."""
         self.linked: LinkedThings | None = None
         """Follows symbolic links, once the references have been read. None if the store cannot have any."""
         self._refusal = ""
@@ -110,6 +113,7 @@ class Comparison:
                 await self._record_skipped_entries(truck, [each for each in page if isinstance(each, Skipped)])
                 if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
                     self.keeps = answers
+                self.columns_with_missing = merge_columns(self.columns_with_missing, answers.columns_with_missing)
                 for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
                     self._add_row_to_inventory(row, found, answers)
                 advance(len(page))

@@ -4,13 +4,17 @@ The references are the application's lists of the names that it still uses. Each
 for `resource import`, unless --allow names that sign. This module does no I/O.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum
+from typing import NamedTuple
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.scan.inventory import Inventory, ReferenceList, ThingClass
 
 UNMATCHED_SHARE_MAX = 0.1
 UNEXPLAINED_SHARE_MAX = 0.5
+COLUMNS_SHOWN_MAX = 3
+VALUE_CHARACTERS_MAX = 100
 
 
 class Doubt(StrEnum):
@@ -22,6 +26,37 @@ class Doubt(StrEnum):
     MAJORITY = "majority"
     PIPE = "pipe"
     UNVERIFIED = "unverified"
+
+
+class ColumnCount(NamedTuple):
+    """How many values of a column match no file, whether the scan or the cluster's survey has read them."""
+
+    title: str
+    values: int
+    missing: int
+    example: str = ""
+
+
+def are_too_many_unmatched(unmatched: int, compared: int) -> bool:
+    """Return True if so many references of one list or column match no file that the files may have other names."""
+    return unmatched > compared * UNMATCHED_SHARE_MAX
+
+
+def describe_unmatched_columns(columns: Iterable[ColumnCount]) -> str:
+    """Return a warning if too many values match no file, and otherwise "".
+
+    Each column is checked separately, so that a large one cannot hide a small one whose values were misread.
+    """
+    problems = [
+        f"{each.title} has values that match no file ({each.missing:,} of {each.values:,})"
+        + (f", such as {each.example[:VALUE_CHARACTERS_MAX]!r}" if each.example else "")
+        for each in columns
+        if are_too_many_unmatched(each.missing, each.values)
+    ]
+    if not problems:
+        return ""
+    listed = ". And ".join(problems[:COLUMNS_SHOWN_MAX])
+    return f"{listed}; check that those files lie elsewhere or are lost, and are not here under other names"
 
 
 def find_reasons_to_distrust_scan(inventory: Inventory) -> dict[Doubt, str]:
@@ -72,7 +107,7 @@ def _describe_unmatched_references(references: ReferenceList, example_name: str)
             f"all references of {title} lie outside the scanned part, such as {example!r}; check that they are written"
             " like the names in the store"
         )
-    if unmatched <= compared * UNMATCHED_SHARE_MAX:
+    if not are_too_many_unmatched(unmatched, compared):
         return ""
     return (
         f"{title} has references that match nothing in the store ({unmatched:,} of {counted(compared, 'reference')}),"

@@ -1,6 +1,6 @@
 """Runs a scan with --cleanup, which asks a cluster about each thing. `comparison.py` explains the order of steps."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
@@ -100,6 +100,7 @@ class _Scan:
         doubts = guards.find_reasons_to_distrust_scan(inventory) if has_references else {}
         if not request.has_lists:
             add_doubt(doubts, Doubt.UNVERIFIED, describe_possible_thumbnail(inventory))
+        _add_missing_of_surveys(doubts, comparison)
         self._add_doubts_about_sources(doubts, comparison)
         fields = report.build_report_fields(inventory) | self._build_fields_of_warnings(doubts, trials)
         report.print_report(self._invocation.output, fields)
@@ -128,6 +129,7 @@ class _Scan:
         for doubt, warning in guards.find_reasons_to_distrust_scan(inventory).items():
             if doubt is not Doubt.MAJORITY:  # it has been checked for each folder
                 add_doubt(doubts, doubt, warning)
+        _add_missing_of_surveys(doubts, comparison, counted={each.label for each in findings.look.columns})
         self._add_doubts_about_sources(doubts, comparison)
         fields = build_fields(summary, CLASSES_WITH_CLUSTER, inventory.missing, inventory.skipped)
         fields |= report.build_fields_of_references(inventory) | self._build_fields_of_warnings(doubts, trials)
@@ -235,6 +237,21 @@ def _demand_references_outside(places: OnlyPlaces) -> Iterator[None]:
         problem = "needs references, because things that the cluster does not track may still be in use"
         otherwise = ", or scan only a place whose files rows hold" if places.has_seen_place else ""
         raise UsageError(f"{problem}; {notes.GIVE_REFERENCES}{otherwise}", flag="--import-file") from None
+
+
+def _add_missing_of_surveys(doubts: dict[Doubt, str], comparison: Comparison, counted: Collection[str] = ()) -> None:
+    """Count the values in which the cluster's surveys have found no file, and doubt the scan if they are too many.
+
+    `counted` has the columns that the scan has read itself. A list may have the same rows, so the higher count is kept.
+    """
+    columns = [
+        guards.ColumnCount(f"at the last survey of {each.place}, {each.column}", each.values, each.missing)
+        for each in comparison.columns_with_missing
+        if each.column not in counted
+    ]
+    missing = comparison.inventory.missing
+    missing.count = max(missing.count, sum(each.missing for each in columns))
+    add_doubt(doubts, Doubt.UNMATCHED, guards.describe_unmatched_columns(columns))
 
 
 def _has_only_places(inventory: Inventory) -> bool:

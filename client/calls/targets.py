@@ -49,6 +49,15 @@ class TargetStanding(NamedTuple):
     """The reason why the target was classified as `INVALID`, and otherwise ""."""
 
 
+class ColumnWithMissing(NamedTuple):
+    """A declared column, some of whose values named no file of its place at the last survey."""
+
+    place: str
+    column: str
+    values: int
+    missing: int
+
+
 class Inspection(list[TargetStanding]):
     """The result of `Truck.inspect_targets`: a list with one `TargetStanding` for each cleanup, in the same order.
 
@@ -68,6 +77,8 @@ class Inspection(list[TargetStanding]):
     """The targets in a place whose files rows hold."""
     held_by_rows: frozenset[str] = frozenset()
     """Those of them that the last survey has found held, has found in their undo window, or has not seen."""
+    columns_with_missing: tuple[ColumnWithMissing, ...] = ()
+    """The columns of those places that have values which name no file. Such files may be there under other names."""
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}
@@ -96,6 +107,14 @@ async def inspect_targets(
     answers = iter(inspection.copy())
     inspection[:] = [next(answers) if was_sent else _INVALID_UTF8 for was_sent in is_sendable]
     return inspection
+
+
+def merge_columns(
+    earlier: Sequence[ColumnWithMissing], later: Sequence[ColumnWithMissing]
+) -> tuple[ColumnWithMissing, ...]:
+    """Join the columns of two answers. If both have a place, the later one counts."""
+    places = {each.place for each in later}
+    return (*(each for each in earlier if each.place not in places), *later)
 
 
 def _has_utf8_parameters(cleanup: Cleanup) -> bool:
@@ -133,6 +152,8 @@ def _append_target_results(inspection: Inspection, response: resource_pb2.Inspec
     inspection += map(TargetStanding._make, zip(response.targets, standings, response.problems, strict=True))
     inspection.in_places |= {response.targets[position] for position in response.in_places}
     inspection.held_by_rows |= {response.targets[position] for position in response.held_by_rows}
+    found = (ColumnWithMissing(it.place, it.column, it.values, it.missing) for it in response.columns_with_missing)
+    inspection.columns_with_missing = merge_columns(inspection.columns_with_missing, tuple(found))
     inspection.keeps_remembered &= response.keeps_remembered
     if response.keeps_since_ms > inspection.keeps_since_ms:
         inspection.keeps_since_ms = response.keeps_since_ms

@@ -6,10 +6,11 @@ Invariants:
   for `UNTRACKED`.
 - A file in a place is `UNTRACKED` only if the last survey has found that no row holds it, and that it has no undo
   window. Any other is `KEPT`, which clients take as not to be deleted. If no survey can be read, the call fails.
-- A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster.
+- A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster. The one
+  exception is how many values name no file, in the places of its targets, which a scan needs in order to be safe.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import batched
 
 from garbagetruck.base.references import GROUPS
@@ -65,6 +66,7 @@ async def inspect_targets(
             break
     if files_in_places:
         await _add_what_rows_hold(call, files_in_places, response)
+        response.columns_with_missing.extend(_list_columns_with_missing(call, files_in_places.values()))
     keeps = machine.get_keep_statistics()  # Read this last, because old keeps may have been evicted during the call.
     response.keeps_remembered = keeps.remembered
     response.keeps_since_ms = keeps.complete_since_ms
@@ -81,6 +83,17 @@ def _find_files_in_places(call: Call, cleanups: Mapping[int, CleanupSpec]) -> di
         for position, each in cleanups.items()
         if each.target.startswith(prefixes) and not find_place_of_folder(references, each)
     }
+
+
+def _list_columns_with_missing(call: Call, files: Collection[str]) -> Iterator[resource_pb2.ColumnWithMissing]:
+    """Yield the columns in which the last surveys of these files' places have found values that name no file."""
+    places = {each.target: each for each in call.node.references.list_places() if each.target}
+    for target, place in places.items():
+        if place.summary and any(each.startswith(f"{target}/") for each in files):
+            for column, values, missing in place.summary.columns_with_missing:
+                yield resource_pb2.ColumnWithMissing(
+                    place=place.location, column=column, values=values, missing=missing
+                )
 
 
 def _refuse_folders_of_places(

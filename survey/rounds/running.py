@@ -240,11 +240,16 @@ class _Round:
             amounts=findings.list_amounts(),
             examples=findings.list_examples(),
             going=findings.list_going(),
+            coming=findings.list_coming(),
+            coming_examples=findings.list_coming_examples(),
+            handing_over=len(findings.due),
+            handing_over_examples=findings.list_last_due(),
             excess_from_ms=min(judging.excess_ms, default=0),
             excess_until_ms=max(judging.excess_ms, default=0),
             rows_max=judging.rows_max,
             missing=missing,
             has_more_missing=has_more_missing,
+            columns_with_missing=_list_columns_with_missing(seen),
             skipped=sum(each.error is not None for each in self._store.skipped),
             mentioning=findings.list_mentioning(),
             obstacle=self._obstacle,
@@ -262,3 +267,12 @@ class _Round:
             has_more=findings.has_more or len(judging.returning) > RETURNS_MAX,
             next_search_ms=None if self._obstacle else judging.find_next_search_ms(for_mentioned=False),
         )
+
+
+def _list_columns_with_missing(seen: Seen) -> list[tuple[str, int, int]]:
+    return [
+        (column.label, names.values, names.missing)
+        for sighting in seen.sightings
+        for column, names in sighting.names.items()
+        if names.missing
+    ]

@@ -8,7 +8,7 @@ import math
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.scan.databases.findings import FileClass, Findings
 from garbagetruck.cli.scan.databases.summary import Counts, Summary
-from garbagetruck.cli.scan.guards import UNMATCHED_SHARE_MAX, Doubt
+from garbagetruck.cli.scan.guards import ColumnCount, Doubt, describe_unmatched_columns
 from garbagetruck.cli.scan.report import OTHERS, PREFIXES_MAX
 from garbagetruck.survey.databases.definitions import is_definitions
 from garbagetruck.survey.suggestions.indexes import Indexes
@@ -19,7 +19,6 @@ NEWER_BY_S = 86_400
 STUB_BYTES_MAX = 256
 """An `index.html` of this size only keeps a web server from listing its folder."""
 EXAMPLES_MAX = 3
-VALUE_CHARACTERS_MAX = 100
 
 _IN_USE = (FileClass.TRACKED, FileClass.KEPT, FileClass.REFERENCED, FileClass.DERIVED)
 
@@ -65,17 +64,10 @@ def _describe_database_without_names(findings: Findings) -> str:
 
 
 def _describe_columns_without_files(findings: Findings) -> str:
-    """Each column is checked separately, so that a large one cannot hide a small one whose values were misread."""
-    problems = [
-        f"{column.label} has values that match no file ({names.missing:,} of {names.values:,})"
-        + (f", such as {names.missing_samples[0][:VALUE_CHARACTERS_MAX]!r}" if names.missing_samples else "")
+    return describe_unmatched_columns(
+        ColumnCount(column.label, names.values, names.missing, next(iter(names.missing_samples), ""))
         for column, names in findings.look.columns.items()
-        if names.missing > names.values * UNMATCHED_SHARE_MAX
-    ]
-    if not problems:
-        return ""
-    listed = ". And ".join(problems[:EXAMPLES_MAX])
-    return f"{listed}; check that those files lie elsewhere or are lost, and are not here under other names"
+    )
 
 
 def _describe_mentions(findings: Findings) -> str:

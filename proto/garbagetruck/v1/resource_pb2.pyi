@@ -1140,6 +1140,7 @@ class InspectTargetsResponse(_message.Message):
     KEEPS_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
     IN_PLACES_FIELD_NUMBER: _builtins.int
     HELD_BY_ROWS_FIELD_NUMBER: _builtins.int
+    COLUMNS_WITH_MISSING_FIELD_NUMBER: _builtins.int
     keeps_remembered: _builtins.bool
     """Whether keeps are remembered. If not, a kept target is UNTRACKED."""
     keeps_since_ms: _builtins.int
@@ -1172,6 +1173,10 @@ class InspectTargetsResponse(_message.Message):
         it has lost its row, or has not seen it.
         """
 
+    @_builtins.property
+    def columns_with_missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___ColumnWithMissing]:
+        """The declared columns of those places in which the last survey has found values that name no file."""
+
     def __init__(
         self,
         *,
@@ -1184,14 +1189,49 @@ class InspectTargetsResponse(_message.Message):
         keeps_since_wall_ms: _builtins.int = ...,
         in_places: _abc.Iterable[_builtins.int] | None = ...,
         held_by_rows: _abc.Iterable[_builtins.int] | None = ...,
+        columns_with_missing: _abc.Iterable[Global___ColumnWithMissing] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "held_by_rows", b"held_by_rows", "in_places", b"in_places", "keeps_remembered", b"keeps_remembered", "keeps_since_ms", b"keeps_since_ms", "keeps_since_wall_ms", b"keeps_since_wall_ms", "problems", b"problems", "standings", b"standings", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns_with_missing", b"columns_with_missing", "header", b"header", "held_by_rows", b"held_by_rows", "in_places", b"in_places", "keeps_remembered", b"keeps_remembered", "keeps_since_ms", b"keeps_since_ms", "keeps_since_wall_ms", b"keeps_since_wall_ms", "problems", b"problems", "standings", b"standings", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectTargetsResponse: _TypeAlias = InspectTargetsResponse  # noqa: Y015
+
+@_typing.final
+class ColumnWithMissing(_message.Message):
+    """A declared column, some of whose values name no file of its place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLACE_FIELD_NUMBER: _builtins.int
+    COLUMN_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    place: _builtins.str
+    """The place's path or URL."""
+    column: _builtins.str
+    """The column, such as "photos.key"."""
+    values: _builtins.int
+    """How many values it has."""
+    missing: _builtins.int
+    """How many of them name no file."""
+    def __init__(
+        self,
+        *,
+        place: _builtins.str = ...,
+        column: _builtins.str = ...,
+        values: _builtins.int = ...,
+        missing: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["column", b"column", "missing", b"missing", "place", b"place", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ColumnWithMissing: _TypeAlias = ColumnWithMissing  # noqa: Y015
 
 @_typing.final
 class Obstacle(_message.Message):
