@@ -78,15 +78,23 @@ def check_config(context: typer.Context, config: ConfigFile) -> None:
     watchdog = threading.Timer(CHECK_S_MAX, _exit_on_check_timeout)
     watchdog.start()
     has_faults = threading.Event()
+    has_untested = threading.Event()
     try:
         flags = _parse_setting_flags(context.args)
-        problems = check_configuration(config, os.environ, flags, warn=print_note, on_fault=has_faults.set)
+        problems = check_configuration(
+            config, os.environ, flags, warn=print_note, on_fault=has_faults.set, on_untested=has_untested.set
+        )
     finally:
         watchdog.cancel()
     if problems:
         print_note(*(f"Error: {problem}" for problem in problems))
         raise typer.Exit(Exit.REFUSED)
-    verdict = "a node would start, but not all would work as written" if has_faults.is_set() else "nothing is wrong"
+    if has_faults.is_set():
+        verdict = "a node would start, but not all would work as written"
+    elif has_untested.is_set():
+        verdict = "a node would start, but the notes name what could not be tested"
+    else:
+        verdict = "nothing is wrong"
     print_note(f"{config}: {verdict}")
 
 

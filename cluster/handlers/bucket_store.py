@@ -6,6 +6,7 @@ Invariants:
 - Nothing is written or deleted but GarbageTruck's own objects.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -14,6 +15,7 @@ from typing import Protocol
 from garbagetruck.base.object_stores import ObjectStore
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.bucket_errors import BucketError
+from garbagetruck.cluster.handlers.examining import Findings
 from garbagetruck.cluster.handlers.loop_thread import LoopThread
 from garbagetruck.survey.errors import Failure, SurveyError
 from garbagetruck.survey.places.bucket import BucketPlace, is_file
@@ -22,6 +24,7 @@ from garbagetruck.survey.places.lister import ListedObject, Page
 
 RETRIES_MAX = 3
 """How often a survey repeats a request that has failed for a passing reason."""
+EXAMINE_S_MAX = 5.0
 
 _REMEDY = "the next survey tries again"
 
@@ -45,6 +48,9 @@ class BucketClient(Protocol):
 
     async def find_undo_problem(self, prefix: str) -> str:
         """Return why a deletion below the prefix could not be undone, with the remedy. Return "" if it could."""
+
+    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
+        """Test the rights that a place needs, with requests that change nothing. Notes say what stays unknown."""
 
     async def read(self, key: str) -> bytes | None: ...
 
@@ -71,6 +77,19 @@ class BucketStore(BucketPlace):
         except BaseException:
             self.close()
             raise
+
+    def examine(self, *, needs_undo: bool) -> Findings:
+        """Return what `config check` says of the place. This changes nothing."""
+        try:
+            return self._blocking.wait(self._examine_in_time, needs_undo)
+        except TimeoutError:
+            return Findings(notes=[f"cannot tell the rights in {self.url}: the tests took over {EXAMINE_S_MAX:g} s"])
+        except (AttemptError, LookupError, ValueError) as error:
+            return Findings(warnings=[f"cannot test the rights in {self.url}: {error}"])
+
+    async def _examine_in_time(self, needs_undo: bool) -> Findings:
+        async with asyncio.timeout(EXAMINE_S_MAX):
+            return await self._client.examine_rights(self.prefix, needs_undo=needs_undo)
 
     def find_undo_problem(self) -> str:
         try:

@@ -28,6 +28,7 @@ from garbagetruck.cluster.backup.storage_setup import (
 )
 from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores, to_config_problem
 from garbagetruck.cluster.cleanup.references.checks import check_places
+from garbagetruck.cluster.cleanup.references.rights import examine_places
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.config.checks import (
     Problem,
@@ -65,16 +66,22 @@ def check_configuration(
     *,
     warn: Callable[[str], None],
     on_fault: Callable[[], None] = lambda: None,
+    on_untested: Callable[[], None] = lambda: None,
 ) -> list[Problem]:
     """Run all checks on the configuration file at `path`, and return the problems.
 
     Warnings and notes are passed to `warn` as soon as they are found, because later checks may block for seconds.
     `on_fault` is called for each warning that is more than advice: a setting has no effect, or a handler may not work.
+    `on_untested` is called for each note about something in a place that could not be tested.
     """
 
     def warn_of_fault(warning: object) -> None:
         warn(f"Warning: {warning}")
         on_fault()
+
+    def note_untested(note: object) -> None:
+        warn(f"Note: {note}")
+        on_untested()
 
     try:
         loaded = load_settings(path, environ, flags)
@@ -93,8 +100,7 @@ def check_configuration(
     if not problems:
         for warning in (*history_warnings(settings.storage), *_grant_warnings(settings)):
             warn(f"Warning: {warning}")
-    return [
-        *problems,
+    problems += [
         *check_incarnation(loaded, warn=warn),
         *_check_api_still_exposed(settings),
         *check_handlers(
@@ -106,6 +112,20 @@ def check_configuration(
         ),
         *map(to_config_problem, check_places(settings.handlers)),
     ]
+    _warn_of_places(settings, problems, warn_of_fault, note_untested)
+    return problems
+
+
+def _warn_of_places(
+    settings: NodeSettings, problems: list[Problem], warn: Callable[[Problem], None], note: Callable[[Problem], None]
+) -> None:
+    """Report what would keep a node from cleaning a place. `problems` shows which handlers cannot be asked."""
+    broken = {each.key.removeprefix("handlers.") for each in problems}
+    for key, found in examine_places(settings.handlers, settings.node.data_dir, broken):
+        for text in found.warnings:
+            warn(Problem(key, text))
+        for text in found.notes:
+            note(Problem(key, text))
 
 
 def find_startup_problems(path: Path, environ: Mapping[str, str]) -> list[str]:

@@ -35,7 +35,7 @@ def check_places(handlers: Mapping[str, HandlerSettings]) -> list[HandlerSetting
 
 def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
     """Yield what is wrong with the places of these handlers, which need not be started. No database is asked."""
-    found = [(each, _locate(each, registry)) for each, _ in list_declarations(registry.handlers)]
+    found = [(each, locate_declaration(each, registry)) for each, _ in list_declarations(registry.handlers)]
     for declaration, located in found:
         if located.site is None:
             yield _build_error(declaration, located.problem, located.remedy)
@@ -47,7 +47,7 @@ def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsEr
             yield _build_error(second, problem, "declarations of the same files must have the same `place`")
 
 
-def _locate(declaration: Declaration, registry: HandlerRegistry) -> Located:
+def locate_declaration(declaration: Declaration, registry: HandlerRegistry) -> Located:
     """Locate a place as a node would, once it has resolved the symbolic links in the paths of its roots."""
     handlers = {each.settings.name: each for each in registry.handlers}
     roots = [

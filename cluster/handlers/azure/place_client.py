@@ -6,11 +6,12 @@ from contextlib import AsyncExitStack, aclosing
 from garbagetruck.base.object_stores import AZURE
 from garbagetruck.cluster.handlers import convert_import_errors
 from garbagetruck.cluster.handlers.azure.account import Account
-from garbagetruck.cluster.handlers.azure.checks import PROBE_NAME
+from garbagetruck.cluster.handlers.azure.checks import PROBE_NAME, examine_containers
 from garbagetruck.cluster.handlers.azure.looks import Looks
 from garbagetruck.cluster.handlers.azure.undo import Undo, to_handle
 from garbagetruck.cluster.handlers.bucket_store import RETRIES_MAX, BucketStore
 from garbagetruck.cluster.handlers.buckets import Location
+from garbagetruck.cluster.handlers.examining import Findings
 from garbagetruck.survey.places.lister import ListedObject, Page
 lazy from garbagetruck.cluster.handlers.azure.connection import Connection
 
@@ -50,6 +51,12 @@ class AzureClient:
 
     async def find_undo_problem(self, prefix: str) -> str:
         return await self._undo.find_problem(Location(self.bucket, f"{prefix}{PROBE_NAME}-survey"))
+
+    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
+        found = await examine_containers(self._connection, {self.bucket: (prefix or "*",)})
+        untested = "write the place's record, and bring a blob back" if needs_undo else "write the place's record"
+        note = f"cannot tell whether the account may {untested}; `garbagetruck status` shows it after the first survey"
+        return Findings(warnings=[*found.problems, *found.warnings], notes=[note])
 
     async def read(self, key: str) -> bytes | None:
         return await self._connection.read(self.bucket, key)

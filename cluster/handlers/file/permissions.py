@@ -57,6 +57,18 @@ def add_trash_permission_advice(problem: str, entry: str) -> str:
     return problem
 
 
+def describe_blocking_folder(root: str, folder: Path) -> str:
+    """Return why this user may not delete in a folder of the root, with the remedy. Raises `OSError`."""
+    status = folder.lstat()
+    is_own = status.st_uid == os.geteuid()
+    if is_own and status.st_mode & stat.S_IRWXU != stat.S_IRWXU:
+        command = format_inline("chmod", "u+rwx", str(folder))
+        return f"it has the mode {stat.S_IMODE(status.st_mode):o}, so run {command}"
+    if _may_delete_in(status) and _mode_grants_access(status, os.R_OK):
+        return "its mode allows it, so check its ACL, its attributes (`lsattr -d`) and whether its mount is read-only"
+    return _format_advice(root, folder, status, with_subfolders=False)
+
+
 def _build_permission_advice(root: str, path: str) -> str:
     """Return advice on fixing the folder whose permissions keep this user from deleting `path`, or "" if none does."""
     target = Path(root, path)

@@ -9,11 +9,14 @@ from urllib.parse import parse_qsl, urlencode
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.object_stores import S3
 from garbagetruck.cluster.handlers.bucket_store import RETRIES_MAX, BucketStore
+from garbagetruck.cluster.handlers.examining import Findings
 from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
 from garbagetruck.cluster.handlers.s3.environment import Bundle
 from garbagetruck.cluster.handlers.s3.errors import GoneError, StoreError
 from garbagetruck.cluster.handlers.s3.generations import GenerationStore
 from garbagetruck.cluster.handlers.s3.options import S3Options
+from garbagetruck.cluster.handlers.s3.probes import Probes
+from garbagetruck.cluster.handlers.s3.rights_check import RightsCheck
 from garbagetruck.cluster.handlers.s3.store import PAGE_MAX, Store
 from garbagetruck.cluster.handlers.s3.undo import Undo
 from garbagetruck.survey.places.lister import ListedObject, Page
@@ -35,6 +38,7 @@ class S3Client:
         self.bucket = bucket
         self.endpoint = options.endpoint_url or "AWS"
         self._options = options
+        self._bundle = bundle
         self._connection = _RetryingConnection(options, bundle)
         self._store = Store(self._connection, "version")
         self._undo = Undo(self._connection, options)
@@ -61,6 +65,18 @@ class S3Client:
         if not problem:
             await self._undo.require_rights(self.bucket, prefix)
         return problem
+
+    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
+        """The tests expect refusals, so their connection repeats no request."""
+        connection = StoreConnection(self._options, self._bundle)
+        store = Store(connection, "version")
+        check = RightsCheck(connection, store, Probes(connection, store, self._options), self._options)
+        await connection.open()
+        try:
+            await check.examine_place(self.bucket, prefix, needs_undo=needs_undo)
+        finally:
+            await connection.close()
+        return Findings(warnings=check.warnings, notes=check.notes)
 
     async def read(self, key: str) -> bytes | None:
         try:

@@ -3,7 +3,7 @@
 Invariants:
 
 - The bucket stays as it is. A deletion names only the reserved key of the probes, and is sent only in a form that makes
-  no delete marker.
+  no delete marker. A write has a wrong checksum, and goes only to a store that is known to refuse that.
 - A permission is called missing only if the store has denied a request for it. If the answer proves nothing, a note
   says so (I17).
 - Nothing here is a problem that fails the check, because the account may be meant to do only a part of the work.
@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.buckets import to_key_prefix
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import ChangedError, GoneError, StoreError, UnfencedError
@@ -22,11 +23,15 @@ from garbagetruck.cluster.handlers.s3.options import S3Options
 from garbagetruck.cluster.handlers.s3.probes import NO_ETAG, Probes, make_probe_key
 from garbagetruck.cluster.handlers.s3.rights import Right
 from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, ObjectVersion, Store
+from garbagetruck.cluster.handlers.s3.undo import Undo
+from garbagetruck.survey.places.interface import MARK, RECORD
 
 TRIALS_S_MAX = 5.0
 """How long all tests of one handler may take. `config check` fails if its handlers together take too long."""
 
 _NO_UPLOAD = {"uploadId": "garbagetruck-probe"}
+_WRONG_CHECKSUM = {"Content-MD5": "AAAAAAAAAAAAAAAAAAAAAA=="}
+_NOTHING_GOES = "nothing is deleted there"
 _UNFINISHED = "cannot tell whether the account has every right"
 _CLEANUPS_FAIL = "cleanups and `erase` will fail"
 _ERASE_FAILS = "`erase` will fail"
@@ -53,6 +58,10 @@ class _Trial:
     """What happens without the permission."""
     is_needed: bool = True
     """False if all cleanups and erasures succeed without it."""
+
+
+def _pick_worst(replies: list[_Reply]) -> _Reply:
+    return next((each for each in replies if each is not _Reply.ALLOWED), _Reply.ALLOWED)
 
 
 class RightsCheck:
@@ -94,21 +103,79 @@ class RightsCheck:
         except LookupError, ValueError:
             self.warnings.append(f"{_UNFINISHED}, because one of the store's answers is malformed")
 
+    async def examine_place(self, bucket: str, prefix: str, *, needs_undo: bool) -> None:
+        """Test the permissions that a place needs. A policy may give its prefix fewer than the handler's."""
+        key = make_probe_key(prefix)
+        listing, _ = await self._ask_to_list(bucket, prefix)
+        status, has_versions = await self._ask_versioning(bucket)
+        may_have_markers = has_versions is not False and not self._is_google
+        deletion = await self._ask_to_delete_without_marker(bucket, key, has_versions=may_have_markers)
+        trials = [
+            _Trial(Right.LIST, listing, _NOTHING_GOES),
+            _Trial(Right.READ_VERSIONING, status, _NOTHING_GOES),
+            _Trial(Right.DELETE, deletion, _NOTHING_GOES),
+            *await self._try_own_files(bucket, prefix),
+        ]
+        if may_have_markers:
+            no_undo = f"no deleted file could come back, and {_NOTHING_GOES}" if needs_undo else _NOTHING_GOES
+            versions = await self._ask(self._store.list_versions(bucket, key, 1))
+            trials.append(_Trial(Right.LIST_VERSIONS, versions, no_undo))
+            if not (self._store.is_minio and deletion is _Reply.DENIED):
+                trials.append(_Trial(Right.DELETE_VERSION, await self._ask_to_delete_version(bucket, key), no_undo))
+        self._report_trials(f"{bucket}/{prefix}", trials)
+        undo = Undo(self._connection, self._options)
+        if needs_undo and status is not _Reply.DENIED and (problem := await undo.find_problem(bucket, prefix)):
+            self.warnings.append(f"{problem}, or declare `irreversible = true`")
+
+    async def _try_own_files(self, bucket: str, prefix: str) -> list[_Trial]:
+        """Test the rights to the place's mark and record. Call this after a listing, which shows the store's kind."""
+        keys = [prefix + MARK, prefix + RECORD]
+        reading = _pick_worst([await self._ask_to_read(bucket, key) for key in keys])
+        # Other stores call themselves Amazon, too. If one of them ignores the checksum, it must not replace the record.
+        written = keys if self._store.is_minio else [make_probe_key(prefix)]
+        writing = _pick_worst([await self._ask_to_write(bucket, key) for key in written])
+        own_files = f"{prefix}{RESERVED_PREFIX}*"
+        return [
+            _Trial(Right.READ, reading, f"surveys cannot read {own_files}, and {_NOTHING_GOES}"),
+            _Trial(Right.WRITE, writing, f"surveys cannot write {own_files}, and {_NOTHING_GOES}"),
+        ]
+
+    async def _ask_to_read(self, bucket: str, key: str) -> _Reply:
+        """Only MinIO answers for a missing key by the right to read. The others do so by the right to list."""
+        status = (await self._connection.request("head_object", bucket, key)).status
+        if status == HTTPStatus.NOT_FOUND:
+            return self._interpret_absence()
+        if status == HTTPStatus.FORBIDDEN and self._store.is_minio:
+            return _Reply.DENIED
+        return _Reply.ALLOWED if status == HTTPStatus.OK else _Reply.UNCLEAR
+
+    async def _ask_to_write(self, bucket: str, key: str) -> _Reply:
+        if not (self._store.is_minio or self._store.is_amazon):  # it may ignore the checksum
+            return _Reply.UNCLEAR
+        try:
+            await self._connection.request("put_object", bucket, key, _WRONG_CHECKSUM, body=b"?")
+        except StoreError as error:
+            return _Reply.ALLOWED if "BadDigest" in error.error else self._interpret(error)
+        return _Reply.ALLOWED
+
     async def _examine_prefix(self, bucket: str, allowed: str, problem: StoreError | None) -> None:
         place = f"{bucket}/{allowed}"
         if problem is not None and not (problem.needed_right or isinstance(problem, UnfencedError)):
             self.notes.append(f"{place}: cannot tell which rights the account has, until the error there is mended")
             return
         trials = await self._run_trials(bucket, to_key_prefix(allowed))
-        reported = problem.needed_right if problem else ""
+        self._report_trials(place, trials, reported=problem.needed_right if problem else "")
+        if self._store.is_minio:
+            self._note_rights_that_minio_ignores(trials)
+
+    def _report_trials(self, place: str, trials: list[_Trial], reported: str = "") -> None:
+        """`reported` is a permission that an error has already named."""
         for each in trials:
             if each.reply is _Reply.DENIED and self._spell(each.right) != reported:
                 self._report_missing(place, each)
         if unclear := [self._spell(each.right) for each in trials if each.reply is _Reply.UNCLEAR]:
             reason = "no request that changes nothing has shown it"
             self.notes.append(f"{place}: cannot tell whether the account has {' and '.join(unclear)}: {reason}")
-        if self._store.is_minio:
-            self._note_rights_that_minio_ignores(trials)
 
     def _report_missing(self, place: str, trial: _Trial) -> None:
         remedy = "allow it"

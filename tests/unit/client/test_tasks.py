@@ -125,7 +125,7 @@ async def test_function_result_decides_answer(threads, function, expected):
 
 
 async def test_i13_exit_code_fails_with_a_remedy(threads):
-    answer = await call_clean_function(lambda task: os.system("exit 3"), threads, Task(path="a"))  # noqa: S605, S607
+    answer = await call_clean_function(lambda task: os.system("exit 3"), threads, Task(path="a"))
     assert outcome(answer) == "failed"
     assert "returned 768, which may be an exit code; raise" in answer.reason
 
