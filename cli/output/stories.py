@@ -6,7 +6,6 @@ from dataclasses import replace
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.outlooks import (
-    Outlook,
     describe_expected_end,
     describe_fate,
     list_causes,
@@ -135,10 +134,11 @@ def _format_outlook(invocation: Invocation, story: Story, resource: Resource) ->
     end = resource.expected_end
     if end is None:
         return
+    outlook = describe_fate(resource, story.rows, shapes.format_unix_ms_as_local_time)
     causes = list_causes(end, story.obstacles, story.summary)
     for each in causes:
         is_deciding = each is causes[0]
-        title = _add_moment(describe_fate(resource, story.rows), end) if is_deciding else each.row.title
+        title = outlook.brief if is_deciding else each.row.title
         text = title + mark_severity(each.row.severity)
         if each.description:
             text += f": {each.description}"
@@ -156,13 +156,7 @@ def _format_outlook(invocation: Invocation, story: Story, resource: Resource) ->
 
 def describe_expected_deletion(end: ExpectedEnd) -> str:
     """Describe when and why a resource is expected to be deleted, as a phrase that follows the word "ends"."""
-    return f"{_add_moment(describe_expected_end(end), end)}: {end.description}"
-
-
-def _add_moment(outlook: Outlook, end: ExpectedEnd) -> str:
-    if outlook.has_moment and end.at_wall_ms:
-        return f"{outlook.brief}, on {shapes.format_unix_ms_as_local_time(end.at_wall_ms)}"
-    return outlook.brief
+    return f"{describe_expected_end(end, shapes.format_unix_ms_as_local_time).brief}: {end.description}"
 
 
 def _format_lease_identity(lease: LeaseSummary) -> str:

@@ -27,7 +27,6 @@ from garbagetruck.cluster.machine.reads import Queries, Story, copy_as_if_releas
 from garbagetruck.cluster.machine.records import (
     KEPT,
     AnswerKind,
-    Cause,
     CleanupOutcome,
     CleanupSpec,
     EndReason,
@@ -757,8 +756,6 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         return since + kept
     if resource.only_protects:
         return f"{'held' if resource.holds else 'no longer in use'}; {ONLY_PROTECTS}"
-    if resource.why is not None and resource.why.cause is Cause.DROPPED and not story.ended_leases:
-        since += ", because no row needed it"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
     return _add_state_of_cleanup(since, resource, story, view)

@@ -4,7 +4,7 @@ The prediction itself comes from `cluster/machine/reads/expectations.py`, and th
 Nothing here computes a moment of its own. The arguments are the API's messages, or the client's records of them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from garbagetruck.base.durations import format_remaining
@@ -22,8 +22,6 @@ class Outlook(NamedTuple):
     """A phrase for the column "ends", such as "in 3d (timer)"."""
     headline: str
     """The same as a sentence, such as "It goes in 3d"."""
-    has_moment: bool = False
-    """True if the prediction's time of day may follow either text."""
 
 
 class Cause(NamedTuple):
@@ -36,8 +34,8 @@ class Cause(NamedTuple):
     """The commands that the rule advises for this case."""
 
 
-def describe_end(kind: str, in_ms: int | None, asks_first: str = "") -> Outlook:
-    """Word an expected end. `in_ms` is None if it has no time."""
+def describe_end(kind: str, in_ms: int | None, asks_first: str = "", moment: str = "") -> Outlook:
+    """Word an expected end. `in_ms` is None if it has no time. `moment` is its time of day, if that is to be shown."""
     row = get_row(kind)
     condition = f", if {asks_first} agrees" if asks_first else ""
     if kind == Wait.LEASE:
@@ -54,27 +52,29 @@ def describe_end(kind: str, in_ms: int | None, asks_first: str = "") -> Outlook:
         return Outlook(f"now{condition}", f"It goes now{condition}")
     when = f"in {format_remaining(in_ms)}"
     brief = f"{when} ({row.title})"
-    if kind in REPEATED:
-        return Outlook(f"next try {brief}{condition}", f"It is tried again {when}", has_moment=True)
+    rest = f", at {moment}" if moment else ""
     if kind == Wait.SILENT:  # The holder may come back, and a stopped program keeps its lock.
-        return Outlook(f"{brief} or later{condition}", f"It goes {when} or later{condition}", has_moment=True)
-    return Outlook(f"{brief}{condition}", f"It goes {when}{condition}", has_moment=True)
+        rest += ", or later" if moment else " or later"
+    rest += condition
+    if kind in REPEATED:
+        return Outlook(f"next try {brief}{rest}", f"It is tried again {when}{rest}")
+    return Outlook(f"{brief}{rest}", f"It goes {when}{rest}")
 
 
-def describe_expected_end(end: Any) -> Outlook:
-    """Word an `ExpectedEnd`."""
-    return describe_end(end.kind, end.in_ms if end.at_ms else None, end.asks_first)
+def describe_expected_end(end: Any, format_moment: Callable[[int], str] | None = None) -> Outlook:
+    """Word an `ExpectedEnd`. With `format_moment`, also give its time of day, if the cluster knows that."""
+    moment = format_moment(end.at_wall_ms) if format_moment and end.at_wall_ms else ""
+    return describe_end(end.kind, end.in_ms if end.at_ms else None, end.asks_first, moment)
 
 
-def describe_fate(resource: Any, rows: Iterable[Any]) -> Outlook:
-    """Word the expected end of a tracked resource, unless the last survey shows that its cleanup will not delete it."""
+def describe_fate(resource: Any, rows: Sequence[Any], format_moment: Callable[[int], str]) -> Outlook:
+    """Word the expected end of a tracked resource, unless the rows decide about its file, and not its cleanup."""
     if not resource.erasure and resource.expected_end.kind != Wait.KEPT:
-        for each in rows:
-            if each.is_folder:
-                return Outlook("never (rows hold files there)", "It stays, because rows hold files there")
-            if each.is_held:
-                return Outlook("when its rows let it go", "Rows decide when it goes")
-    return describe_expected_end(resource.expected_end)
+        if any(each.is_folder for each in rows):
+            return Outlook("never (rows hold files there)", "It stays, because rows hold files there")
+        if resource.only_protects or any(each.is_held for each in rows):
+            return Outlook("when its rows let it go", "Rows decide when it goes")
+    return describe_expected_end(resource.expected_end, format_moment)
 
 
 def mark_severity(severity: str) -> str:
@@ -104,7 +104,7 @@ def _is_same_wait(obstacle: Any, end: Any) -> bool:
 
 def _build_cause(obstacle: Any, summary: str) -> Cause:
     is_last_answer = obstacle.kind in (*REPEATED, Wait.PLACE) and not obstacle.advice  # Every summary quotes that.
-    is_said = is_last_answer or obstacle.description in summary
+    is_said = is_last_answer or obstacle.kind == Wait.NO_CLEANUP or obstacle.description in summary
     return Cause(get_row(obstacle.kind), "" if is_said else obstacle.description, obstacle.advice)
 
 

@@ -201,7 +201,7 @@ def test_a_resource_is_explained_previewed_and_forgotten(run: Line, cluster: Loc
     assert "story" not in [each["resource"] for each in run.json("cleanup preview --within 1m --all")["cleanups"]]
     assert "story" in [each["resource"] for each in run.json("cleanup preview --within 2h --all")["cleanups"]]
     table, _ = run("resource explain story")
-    assert "(grace), on " in table
+    assert "(grace), at " in table
     run("resource forget story --reason early", exits=Exit.USAGE)
     run("resource forget story --reason kept-by-hand --yes")
     assert "kept-by-hand" in run.json("resource explain story")["summary"]

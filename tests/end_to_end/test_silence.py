@@ -11,6 +11,8 @@ import textwrap
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -262,6 +264,42 @@ def test_i18_program_that_was_saved_by_its_lock_can_keep(scene):
     process.send_signal(signal.SIGCONT)
     assert process.wait(30) == 0
     assert scene.operator.in_namespace(HASTY).resources.explain(str(work)).kept
+
+
+def tell_everywhere(scene, thing, namespace):
+    """What `resource list`, `explain` and the console's page say of a thing."""
+    address = f"http://{scene.cluster.nodes['n1'].http}/r/{namespace}?{urlencode({'name': thing})}"
+    with urlopen(address) as page:
+        (card,) = re.findall('(?s)<div class="card">.*?<dl>', page.read().decode())
+    listed = scene.command(f"resource list --prefix {thing}", namespace)
+    print(
+        listed,
+        card,
+        scene.command(f"resource explain {thing}", namespace),
+        scene.command("status", namespace),
+        sep="\n",
+    )
+    return listed, scene.command(f"resource explain {thing}", namespace), card
+
+
+@pytest.mark.long
+def test_i13_no_time_is_promised_for_the_file_of_a_stopped_program(scene):
+    stop = "os.kill(os.getpid(), signal.SIGSTOP)"
+    process, work = scene.block(within=stop, namespace="default")
+    until(lambda: scene.operator.resources.get(str(work)).expected_end.kind == "silent")
+    listed, explained, card = tell_everywhere(scene, work, "default")
+    assert all("or later" in each for each in (listed, explained, card))
+    assert all("if a stopped program has locked the file" in each for each in (explained, card))
+    (notice,) = (each for each in scene.operator.status().cleanup.held_back if each.kind == "silent")
+    process.kill()
+    until(lambda: "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default"))
+
+    process, work = scene.block(*BREAKS["stopped"])
+    scene.until_locked(work)
+    listed, explained, card = tell_everywhere(scene, work, HASTY)
+    assert all("waiting (not yet)" in each for each in (listed, explained))
+    assert "It waits, and the cluster tries again by itself" in card
+    goes_with(process, work)
 
 
 @pytest.mark.long

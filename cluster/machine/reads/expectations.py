@@ -41,6 +41,8 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     relevant = [each for each in relevant if each.kind.row.ended_by is not EndedBy.HANDLER] or relevant
     if open_ended := next((each for each in relevant if not each.ends_ms), None):
         return Obstacle(open_ended.kind, open_ended.description, advice=open_ended.advice)
+    if not relevant and _was_locked_at_last_check(state, resource):
+        return Obstacle(Wait.NOT_YET, state.answers[resource.key].because)
     due = Obstacle(Wait.DUE, "it waits for its turn", max(1, resource.due_ms))
     last = max(relevant, key=lambda each: each.ends_ms, default=due)
     if last.grace_ends_ms:
@@ -73,6 +75,13 @@ def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
     if kind is Wait.SILENT:
         description += _describe_possible_lock(resource)
     return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
+
+
+def _was_locked_at_last_check(state: State, resource: Resource) -> bool:
+    """Return True if the handler's last answer was a lock, which no operator has overruled since."""
+    answer = state.answers.get(resource.key)
+    is_overruled = resource.grace_ended and not resource.erasure_id
+    return answer is not None and answer.is_locked and not is_overruled
 
 
 def _describe_possible_lock(resource: Resource) -> str:

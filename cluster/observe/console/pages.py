@@ -289,7 +289,7 @@ async def resource(visit: Visit) -> Context:
     return {
         "story": story,
         "state": state,
-        "outlook": describe_fate(record, story.rows) if causes else None,
+        "outlook": describe_fate(record, story.rows, format_timestamp) if causes else None,
         "causes": causes,
         "remedies": list_remedies(causes),
         "actions": actions,

@@ -52,7 +52,7 @@ def get_template_environment() -> jinja2.Environment:
     )
     environment.globals.update(link=build_url, resource_link=build_resource_url, place_wording=place_wording)
     environment.globals.update(Wait=Wait, get_row=get_row, describe_expected_end=describe_expected_end)
-    environment.globals.update(SEVERITY_LEVELS=LEVELS, wording=wording)
+    environment.globals.update(SEVERITY_LEVELS=LEVELS, wording=wording, format_timestamp=format_timestamp)
     environment.filters.update(
         number="{:,}".format,
         counted=counted,

@@ -57,4 +57,4 @@ def test_reason_of_a_newer_node_is_shown_by_its_value():
 
 
 def test_silent_holders_time_is_only_the_earliest():
-    assert describe_end(Wait.SILENT, 60_000) == ("in 1m (silent) or later", "It goes in 1m or later", True)
+    assert describe_end(Wait.SILENT, 60_000) == ("in 1m (silent) or later", "It goes in 1m or later")

@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.records.operations import (
     ReportCleanup,
 )
 from garbagetruck.cluster.observe.console.rendering import format_timestamp
-from garbagetruck.v1 import resource_pb2
+from garbagetruck.v1 import lease_pb2, resource_pb2
 from tests.support.orphans import claim, dead_letter, orphan
 from tests.unit.cli.running import fields, output_of
 
@@ -58,6 +58,13 @@ async def hold(site):
 async def hold_with_an_end(site):
     await site.lease("a", grace_ms=15 * MINUTE_MS, release=True)
     await site.api.resources.Hold(resource_pb2.HoldRequest(resource="a", reason="audit", duration_ms=3 * HOUR_MS))
+
+
+@stages(Wait.CONTAINS_KEPT, is_noticed=True)
+async def kept_file_inside(site):
+    lease = await site.lease("inside", "a/inside")
+    await site.api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, keep_resource=True))
+    await orphan(site.api, "a", "a")
 
 
 @stages(Wait.PAUSED, is_noticed=True)
@@ -137,8 +144,10 @@ async def test_i13_every_surface_has_the_row_and_the_time(site, case):
         marks = set(re.findall(r"\b(?:warning|critical)\b", text))
         assert marks == {wait.row.severity} - {Severity.INFO}, surface
         assert not end.at_ms or f"in {format_remaining(end.in_ms)}" in text, surface
-    assert wait.row.remedy in said["explain"]
-    assert wait.row.remedy in said["page"]
+    for surface in "explain", "page":
+        # A rule may word the remedy for its case, but it advises the same commands.
+        commands = re.findall("`.*?`", wait.row.remedy)
+        assert wait.row.remedy in said[surface] or (commands and all(each in said[surface] for each in commands))
     if end.at_ms:
         assert format_unix_ms_as_local_time(end.at_wall_ms) in said["explain"]
         assert format_timestamp(end.at_wall_ms) in said["page"]
@@ -179,6 +188,12 @@ async def test_locked_file_is_said_to_go_with_its_program(site):
     for surface in "explain", "page":
         assert "it goes once that program ends" in said[surface]
     assert not any("blocked" in each for each in said.values())
+
+
+async def test_locked_file_is_not_said_to_go_now_between_two_checks(site):
+    await locked(site)
+    site.wait(2 * MINUTE_MS)
+    assert (await get_end(site)).kind == Wait.NOT_YET
 
 
 async def test_grace_after_an_expiry_admits_a_lock(site):
