@@ -120,9 +120,12 @@ COLUMNS = (
     Column("LABELS", wide=True),
     Column("LAST ERROR", wide=True),
 )
+SEARCH_COLUMNS = [each._replace(wide=False) if each.title == "TARGET" else each for each in COLUMNS]
 Prefix = Annotated[str, filter_option(description="Only resources whose names have this prefix.")]
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource.")]
-NameOrPath = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource, or a path or URL.")]
+NameOrPath = Annotated[
+    str, typer.Argument(metavar="RESOURCE", description="Name of the resource, a path, a URL or a row's value.")
+]
 
 
 @command(
@@ -147,7 +150,7 @@ def list_(
         str,
         filter_option(
             metavar="TEXT",
-            description="Only resources with this text in their name, a label or a holder, ignoring case.",
+            description="Only resources with this text in their name, a target, a label or a holder, ignoring case.",
         ),
     ] = "",
 ) -> None:
@@ -168,8 +171,9 @@ def list_(
         return _filter_by_hold(found, hold)
 
     listing = list_across_namespaces(invocation, list_resources)
-    with hints_if_empty(invocation, shapes.to_json, names=(prefix, search)) as shape:
-        print_listing(invocation, "resources", listing, shape, COLUMNS, "resource")
+    with hints_if_empty(invocation, shapes.to_json, names=(prefix,), search=search) as shape:
+        columns = SEARCH_COLUMNS if search else COLUMNS
+        print_listing(invocation, "resources", listing, shape, columns, "resource")
 
 
 @command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])

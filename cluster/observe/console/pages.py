@@ -17,6 +17,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.reads import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.observe.console.allowed_actions import ACTIONS_UNDER_ERASURE, list_allowed_actions
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
 from garbagetruck.cluster.observe.console.problems import (
     Overdue,
@@ -53,8 +54,6 @@ The period is limited because the storage has to scan every row to find those th
 WITHIN_DEFAULT = "7d"
 EXPIRY_LEVELS = {Urgency.NONE: "", Urgency.SOON: "warn", Urgency.NOW: "warn", Urgency.CRITICAL: "bad"}
 
-ACTIONS_UNDER_ERASURE = ("retry", "keep-for", "hold")
-"""The actions for a resource that is being erased. The cluster refuses the others, or they change nothing."""
 EVENT_TYPES = {format_enum_constant(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
@@ -80,28 +79,6 @@ class Section:
     """The `NamespaceUsage` fields whose sum is an upper bound for the number of rows in a namespace."""
     filters: dict[str, Any]
     method: str = "CleanupService.ListCleanups"
-
-
-def list_allowed_actions(
-    state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False, goes_on: bool = False
-) -> tuple[str, ...]:
-    """Return the actions to offer for a resource, as keys of `actions.ACTIONS`.
-
-    `state` is a name such as "dead letter". `has_work` is True if the resource has a cleanup, and no keep prevents that
-    cleanup. `goes_on` is True if the cleanup deletes in several parts, so that a hold can still stop it.
-
-    The state machine validates each action again when it is run.
-    """
-    if state in ("", "cleaned"):
-        return ()
-    protections = () if state == "claimed" and not goes_on else ("keep-for", "hold")
-    forget = () if is_held or state == "claimed" else ("forget",)
-    if state == "live" or not has_work:
-        return (*protections, *forget)
-    if state == "orphaned":
-        return (*protections, "now", *forget)
-    retry = ("retry",) if has_failed and state != "claimed" else ()
-    return (*retry, *protections, "now", "finish", "give-up")  # "forget" is omitted, because "give-up" includes it.
 
 
 def _build_state_section(state: str, title: str = "", **filters: Any) -> Section:

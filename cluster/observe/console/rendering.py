@@ -68,6 +68,7 @@ def get_template_environment() -> jinja2.Environment:
     environment.filters.update(
         size=format_bytes, beside=_shorten_target, cause=_format_cleanup_cause, removed=_format_removed_size
     )
+    environment.filters.update(ended_as=_name_history_outcome, reason=_format_history_reason)
     as_markup = environment.filters["safe"]
     environment.filters["sentence"] = lambda text: as_markup(_format_message_as_html(text))
     environment.filters["marked"] = lambda text, searched: as_markup(_highlight_match_as_html(text, searched))
@@ -164,6 +165,14 @@ def _shorten_target(target: str, name: str) -> str:
 def _format_cleanup_cause(row: Any) -> str:
     """Describe why the cleanup in a history row happened."""
     return history.format_cause(format_enum_field(row, "cause") or "unknown", row.actor)
+
+
+def _name_history_outcome(row: Any) -> str:
+    return history.name_outcome(format_enum_field(row, "outcome") or "unknown", format_enum_field(row, "cause"))
+
+
+def _format_history_reason(row: Any) -> str:
+    return history.format_reason(format_enum_field(row, "cause"), row.reason)
 
 
 def _format_removed_size(row: Any) -> str:

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
-from garbagetruck.cluster.observe.console.pages import list_allowed_actions
+from garbagetruck.cluster.observe.console.allowed_actions import list_allowed_actions
 from tests.support.orphans import dead_letter, orphan
 
 

@@ -70,6 +70,7 @@ def test_refused_renewal_turns_expiry_into_hold(log, refusal):
 
     assert "its holder was refused: grant resizer" in refused(log.one(log.claiming()), Reason.HOLD_CONFLICT).message
     assert [each.kind for each in notices.held_back_notices(log.machine, log.at_ms, {}, {})] == ["holder_refused"]
+    assert log.machine.expected_end(log.resource()).kind == "holder_refused"
     log.one(log.unholding(hold_id=REFUSED_HOLD))
     log.claim()
 
