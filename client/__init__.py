@@ -4,6 +4,7 @@ The most common names, such as `connect` and `temp_file`, are also available dir
 adds the types of the records that calls return. Every name in `__all__` is part of the stable public API.
 """
 
+from garbagetruck.base.forecasts import Change, Forecast
 from garbagetruck.base.hosts import HostError, host_id
 from garbagetruck.base.quorum import Quorum
 from garbagetruck.base.reasons import WarningDetail
@@ -118,6 +119,7 @@ __all__ = [
     "Bounds",
     "Brake",
     "BrakeState",
+    "Change",
     "Claim",
     "Cleanup",
     "CleanupConflict",
@@ -137,6 +139,7 @@ __all__ = [
     "Expiry",
     "FileCount",
     "FileRows",
+    "Forecast",
     "GarbageTruckError",
     "Gone",
     "Grant",

@@ -206,6 +206,8 @@ class SyncCleanups(SyncWrapper[Cleanups]):
     """Search the history of finished cleanups. See `Cleanups.history`."""
     preview = make_converting_method(Cleanups.preview, _wrap_record_listing)
     """List what will be cleaned soon. See `Cleanups.preview`."""
+    forecast = make_blocking(Cleanups.forecast)
+    """Say what will be deleted after an operator's change. See `Cleanups.forecast`."""
     retry = make_blocking(Cleanups.retry)
     """Retry a cleanup that has failed for good. See `Cleanups.retry`."""
     discard = make_blocking(Cleanups.discard)

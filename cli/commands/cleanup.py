@@ -15,13 +15,14 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.forecasts import RESOURCES_MAX, Change
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
+from garbagetruck.base.waits import IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
     get_record_cleanups,
@@ -53,13 +54,14 @@ from garbagetruck.cli.calling import (
     run_with_client,
     with_namespace_column,
 )
-from garbagetruck.cli.commands import history
+from garbagetruck.cli.commands import cleanup_pauses, history
 from garbagetruck.cli.commands.host_names import (
     HOSTS_SHOWN_MAX,
     find_host,
     get_cleanup_host_ids,
     sort_prefix_matches_first,
 )
+from garbagetruck.cli.confirming import NAMES_SHOWN_MAX, confirm_change, fetch_forecast, print_forecast
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.locating import hints_if_empty, print_hints_for_no_match, warn_that_rows_still_decide
 from garbagetruck.cli.output import shapes
@@ -89,16 +91,8 @@ from garbagetruck.client import (
     Verdict,
 )
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
-from garbagetruck.client.records.overview import Notice
 from garbagetruck.client.world import user_at_host
 
-NAMES_SHOWN_MAX = 20
-WAITS_OF_RESTORE = (Wait.RESTORED, Wait.PAUSED)
-"""The wait reasons that a cleanup can have when a restore from backup is delaying it.
-
-`PAUSED` is included because a restore also pauses cleanups. Until that pause ends, the cluster reports the pause as the
-reason.
-"""
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 
 
@@ -151,15 +145,10 @@ def _get_who_is_asked(row: Fields) -> str:
     return whom
 
 
-def _describe_questions(rows: Iterable[Fields]) -> list[str]:
-    """Return clauses that say how many of these rows' resources may stay, because their cleanups ask somebody first."""
-    asked = Counter(filter(None, map(_get_who_is_asked, rows)))
-    return [f"{count:,} may stay, because {whom} is asked first" for whom, count in sorted(asked.items())]
-
-
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
 app = typer.Typer(name="cleanup", description="Show, pause, retry and discard cleanups.", no_args_is_help=True)
+app.add_typer(cleanup_pauses.app)
 app.add_typer(history.app)
 
 WITHIN_DEFAULT = "1h"
@@ -209,7 +198,6 @@ RECORD_COLUMNS = (
 )
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", description="Name of the resource.")]
 Reason = Annotated[str, typer.Option(description="The reason, which is recorded.")]
-EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", description="Apply to the whole cluster.")]
 
 
 @command(
@@ -377,210 +365,30 @@ def preview(
     if any(map(ERASURE.value, rows)):
         columns.append(ERASURE)
     printer = ListPrinter(invocation.output, "cleanups", columns, "resource")
-    printer.add(rows)
-    printer.finish(more, **({"places": [shapes.to_json(each) for each in places.values()]} if places else {}))
-    held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
-    causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
-    starting = [each for each in rows if not each["blocked_by"]]
-    cleaned = sum(not _get_who_is_asked(each) for each in starting)
-    coming = f"{cleaned} cleaned within {format_duration(within)}, {held.total()} held back"
-    prefix = "Of the rows shown: " if more else ""
-    suffix = f" ({causes})" if causes else ""
-    if rows or not any(each.files for each in places.values()):  # "0 cleaned" would contradict the next lines
-        print_note("; ".join([f"{prefix}{coming}{suffix}", *_describe_questions(starting)]))
+    has_files = any(each.files or each.may_be_more for each in places.values())
+    if rows or not has_files or invocation.output.is_structured:  # "No cleanups" would contradict the places
+        printer.add(rows)
+        printer.finish(more, **({"places": [shapes.to_json(each) for each in places.values()]} if places else {}))
+    if rows or not has_files:
+        print_note(_summarize_preview(rows, within, is_partial=bool(more)))
     for each in places.values():
         print_note(f"In {printable(each.place)}, {printable(each.description)}.")
         for example in () if invocation.output.is_structured else each.examples[:NAMES_SHOWN_MAX]:
             print_note(f"  {printable(example)}")
 
 
-@command(
-    app,
-    "pause",
-    MUTATION,
-    examples=[
-        'garbagetruck cleanup pause --reason "moving the bucket"',
-        "garbagetruck cleanup pause --all-namespaces --reason incident-12",
-    ],
-)
-def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason: Reason = "") -> None:
-    """Start no more cleanups until `cleanup resume`.
-
-    It applies to the namespace, or with -A to the whole cluster. Running cleanups continue. The trash keeps
-    its entries, unless the disk runs short of space.
-    """
-    run_with_client(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
-    where, fields = _describe_pause_scope(invocation, all_namespaces, paused=True)
-    print_result(invocation.output, fields, "namespace", f"cleanups are paused {where}")
-
-
-@command(
-    app,
-    "resume",
-    MUTATION,
-    CONFIRMATION,
-    examples=[
-        "garbagetruck cleanup resume",
-        "garbagetruck cleanup resume --all-namespaces --yes",
-        'garbagetruck cleanup resume -n tenant-7 --end-wait --reason "its queue is empty" --yes',
-        'garbagetruck cleanup resume --all-namespaces --end-wait --reason "all that is needed is kept"',
-        'garbagetruck cleanup resume -n tenant-7 --release-brake --reason "they are really gone" --yes',
-        'garbagetruck cleanup resume --all-namespaces --release-brake --reason "the fleet was replaced" --yes',
-    ],
-)
-def resume(
-    invocation: Invocation,
-    all_namespaces: EveryNamespace = False,
-    release_brake: Annotated[
-        bool,
-        typer.Option(
-            "--release-brake", description="Also release the namespace's brake, or with -A the cluster-wide one."
-        ),
-    ] = False,
-    end_wait: Annotated[
-        bool,
-        typer.Option(
-            "--end-wait", description="Allow the cleanups that a restore has held back. This does not end a pause."
-        ),
-    ] = False,
-    reason: Reason = "",
-) -> None:
-    """End a pause, or release a brake.
-
-    With -A it lifts every cluster-wide pause, including one that a restore or a fault caused, so read `status` first.
-    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait.
-    """
-    if end_wait and release_brake:
-        raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
-    if end_wait:
-        _confirm_ending_restore_wait(invocation, everywhere=all_namespaces)
-    elif release_brake:
-        whose = "the whole cluster" if all_namespaces else invocation.namespace
-        invocation.confirm_or_warn(
-            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}."
-            " Any pause there ends, too."
-        )
-    elif all_namespaces:
-        invocation.confirm(
-            "Everything that is due in any namespace will be deleted, and purged if it is due in a trash."
-        )
-
-    async def resume_and_list_notices(truck: Truck) -> list[Notice]:
-        await truck.cleanups.resume(
-            all_namespaces=all_namespaces, release_brake=release_brake, end_wait=end_wait, reason=reason
-        )
-        with suppress(GarbageTruckError):
-            await truck.members()  # this linearizable read ensures that the status reflects the resume
-            notices = (await truck.status()).cleanup.held_back
-            return [each for each in notices if all_namespaces or each.namespace in ("", invocation.namespace)]
-        return []
-
-    left = run_with_client(invocation, resume_and_list_notices)
-    where, fields = _describe_pause_scope(invocation, all_namespaces, paused=False)
-    sentence = f"cleanups are resumed {where}"
-    if left:
-        sentence += ", except:"
-    if end_wait and any(each.kind == Wait.PAUSED for each in left):
-        sentence = f"the wait after the restore has ended {where}, but:"
-    print_result(invocation.output, fields, "namespace", sentence)
-    for each in left:
-        print_note(f"- {printable(each.description)}")
-
-
-def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) -> None:
-    """Show what `resume --end-wait` would allow to be deleted after a restore, and ask for confirmation."""
-
-    async def print_affected_resources(truck: Truck) -> None:
-        namespaces = [invocation.namespace]
-        if everywhere:
-            namespaces = [each.name async for each in truck.namespaces.list()]
-        for notice in (await truck.status()).cleanup.held_back:
-            is_cluster_wait = not notice.namespace and not notice.keep_all
-            if notice.kind == Wait.RESTORED and (notice.namespace in namespaces or is_cluster_wait):
-                print_note(f"Warning: {printable(notice.description)}")
-        for namespace in namespaces:
-            coming = truck.in_namespace(namespace).cleanups.preview(within=0)
-            names = [each.resource async for each in coming if each.blocked_by in WAITS_OF_RESTORE]
-            for name in names[:NAMES_SHOWN_MAX]:
-                print_note(printable(name))
-            if names or not everywhere:
-                due = counted(len(names), "thing")
-                print_note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all upcoming cleanups")
-
-    run_with_client(invocation, print_affected_resources)
-    where = "any namespace" if everywhere else invocation.namespace
-    invocation.confirm_or_warn(
-        f"Cleanups are waiting after a restore. Ending the wait affects everything in {where} that is due, or that is"
-        f" in doubt because its keep may be lost: {END_WAIT_RISK}."
-    )
-
-
-@command(
-    app,
-    "close-breaker",
-    MUTATION,
-    CONFIRMATION,
-    examples=['garbagetruck cleanup close-breaker http --reason "the service is up again" --yes'],
-)
-def close_breaker(
-    invocation: Invocation,
-    handler: Annotated[str, typer.Argument(metavar="HANDLER", description="Name of the handler.")],
-    reason: Reason = "",
-) -> None:
-    """Let a handler's cleanups run again after failures.
-
-    It closes the handler's circuit breaker in the whole cluster, without waiting for a successful trial.
-    """
-    invocation.confirm(f"All cleanups of {handler} will be tried again, and each failure uses up an attempt.")
-    run_with_client(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
-    print_result(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} are resumed")
-
-
-@command(
-    app,
-    "fleet-brake",
-    MUTATION,
-    CONFIRMATION,
-    examples=["garbagetruck cleanup fleet-brake --holders-min 10 --share 0.4"],
-)
-def configure_fleet_brake(
-    invocation: Invocation,
-    enabled: Annotated[
-        bool | None,
-        typer.Option("--enabled/--disabled", description="Pause cleanups when many holders in the cluster go silent."),
-    ] = None,
-    holders_min: Annotated[
-        int | None, typer.Option(metavar="N", description="At least this many holders must be silent.")
-    ] = None,
-    share: Annotated[
-        float | None,
-        typer.Option(
-            "--share", metavar="SHARE", description="More than this share of all holders must be silent, as in 0.5."
-        ),
-    ] = None,
-) -> None:
-    """Change the settings of the cluster-wide brake.
-
-    `status -o json` shows them.
-    """
-    if enabled is None and holders_min is None and share is None:
-        raise typer.BadParameter(
-            "no setting was given; specify at least one of --enabled, --disabled, --holders-min, --share"
-        )
-    if enabled is False:
-        invocation.confirm("Without the cluster-wide brake, a network outage may cause resources in use to be deleted.")
-    revision = run_with_client(
-        invocation, lambda truck: truck.cleanups.set_fleet_brake(enabled=enabled, holders_min=holders_min, share=share)
-    )
-    print_result(
-        invocation.output, {"revision": revision}, "revision", f"updated the cluster-wide brake (revision {revision})"
-    )
-
-
-def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: bool) -> tuple[str, shapes.Fields]:
-    """Return the scope of a pause or resume as a phrase, and the fields for the JSON output."""
-    where = "in the whole cluster" if everywhere else f"in {invocation.namespace}"
-    return where, {"namespace": None if everywhere else invocation.namespace, "paused": paused}
+def _summarize_preview(rows: Sequence[Fields], within_ms: int, *, is_partial: bool) -> str:
+    """Return a line that adds up the table's rows."""
+    held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
+    causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
+    starting = [each for each in rows if not each["blocked_by"]]
+    cleaned = sum(not _get_who_is_asked(each) for each in starting)
+    asked = Counter(filter(None, map(_get_who_is_asked, starting)))
+    questions = [f"{count:,} may stay, because {whom} is asked first" for whom, count in sorted(asked.items())]
+    coming = f"{cleaned} cleaned within {format_duration(within_ms)}, {held.total()} held back"
+    prefix = "Of the rows shown: " if is_partial else ""
+    suffix = f" ({causes})" if causes else ""
+    return "; ".join([f"{prefix}{coming}{suffix}", *questions])
 
 
 # -- now, retry, discard, finish ---------------------------------------------------------------------------------------
@@ -732,10 +540,13 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         print_result(invocation.output, fields, "resource", text)
         return
     with_resource = with_resource_context(invocation, resource, get_record_cleanups(seen))
-    # The cluster refuses to clean a leased resource, so no warning is needed in that case.
-    confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
     why_it_stays = _describe_what_rows_protect(before)
-    confirm(printable(_describe_effect_of_now(seen, before)))
+    danger = printable(_describe_effect_of_now(seen, before))
+    # The cluster refuses to clean a leased resource, so no warning is needed in that case.
+    if seen.lease_count:
+        invocation.confirm(danger)
+    else:
+        confirm_change(invocation, danger, Change(verdict=Verdict.NOW, resources=[seen.name]), warns=True)
 
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
@@ -774,9 +585,7 @@ def _describe_effect_of_now(seen: Resource, story: Story | None) -> str:
         return (
             f"No command overrules a row, and {why_it_stays}. Only if that changes first, {targets} will be {effect}."
         )
-    whom = seen.expected_end and seen.expected_end.asks_first
-    question = f" But {whom} is asked first, so it may stay." if whom else ""
-    return f"{targets} will be {effect}.{question}"
+    return f"{targets} will be {effect}."
 
 
 def _has_target_in_bucket(record: Resource | PendingCleanup) -> bool:
@@ -917,7 +726,7 @@ def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str,
         )
         fail(f"--retarget: {problem}; {remedy}", Exit.PRECONDITION)
     message = f"{_describe_target_change(_target_change_to_json(seen))}. {OLD_STAYS}"
-    invocation.confirm(message)
+    confirm_change(invocation, message, Change(verdict=Verdict.RETRY, resources=[seen.resource]))
 
     async def retry_at_new_target(truck: Truck) -> None:
         (error,) = await truck.cleanups.settle_many([seen], Verdict.RETRY, reason=reason, actor=actor, retarget=True)
@@ -1022,7 +831,11 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
         raise typer.BadParameter("give either --done if the target was removed by hand, or --abandoned if it stays")
     verdict = Verdict.DONE if done else Verdict.ABANDONED
     meant = "you confirm that it is already gone" if done else "it stays as it is"
-    invocation.confirm(f"The cluster will never clean the target of {resource}: {meant}.")
+    danger = f"The cluster will never clean the target of {resource}: {meant}."
+    if done:  # Its further cleanups then run.
+        confirm_change(invocation, danger, Change(verdict=verdict, resources=[resource]))
+    else:
+        invocation.confirm(danger)
 
     async def apply_verdict(truck: Truck) -> bool:
         if abandoned:
@@ -1088,12 +901,13 @@ def _apply_verdict_to_matching_cleanups(
     elif not found:
         _explain_no_matches(invocation, verdict)
     _warn_about_locks(found if is_now else ())
-    effect = "; ".join([effect, *_describe_questions(map(shapes.to_json, found if is_now else ()))])
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
+        _print_forecast_of_verdict(invocation, verdict, found)
         print_note(f"{chosen} would be {effect}. Nothing was changed.")
         return
+    _print_forecast_of_verdict(invocation, verdict, found)
     if found:
         invocation.confirm(f"{chosen} will be {effect}.")
     report = SettleReport(verdict.value, len(found), more, retargeted=[] if retarget else None)
@@ -1120,6 +934,16 @@ def _apply_verdict_to_matching_cleanups(
         _print_advice_after_erasing(invocation, found, report)
     is_incomplete = report.refused or (report.more and invocation.all and not invocation.limit)
     raise typer.Exit(Exit.REFUSED if is_incomplete else Exit.DONE)
+
+
+def _print_forecast_of_verdict(invocation: Bulk, verdict: Verdict, found: Sequence[PendingCleanup]) -> None:
+    is_shown = invocation.dry_run or not invocation.yes
+    if not (found and is_shown) or verdict is Verdict.ABANDONED:
+        return
+    if len(found) > RESOURCES_MAX:
+        print_note(f"All {len(found):,} may be deleted. This is the forecast for the first {RESOURCES_MAX:,}:")
+    names = [each.resource for each in found[:RESOURCES_MAX]]
+    print_forecast(fetch_forecast(invocation, Change(verdict=verdict, resources=names)))
 
 
 def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:

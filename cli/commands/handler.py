@@ -7,10 +7,12 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.commands import flag_words
+from garbagetruck.base.forecasts import Change
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command, format_examples
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.commands import handler_places
+from garbagetruck.cli.confirming import fetch_forecast, print_forecast
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
@@ -110,6 +112,8 @@ def accept_moved_stores(
     """
     listed = [each for each in run_with_client(invocation, _list_if_possible) if each.name in handlers]
     ending, takeovers = _print_changes(listed)
+    for name in () if invocation.yes else handlers:
+        print_forecast(fetch_forecast(invocation, Change(all_namespaces=True, handler=name)))
     if takeovers:
         invocation.confirm("This cluster will delete files that another cluster has owned.")
     else:

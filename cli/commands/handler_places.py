@@ -4,10 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from garbagetruck.base import place_wording
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.forecasts import Change
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import run_with_client
+from garbagetruck.cli.confirming import confirm_change
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import format_unix_ms_as_local_time, to_json
 from garbagetruck.client import AcceptedStores, Handler, HandlerPlace, PlaceApproval
@@ -84,7 +86,7 @@ def approve_places(invocation: Invocation, handler: str) -> None:
     approved: Sequence[PlaceApproval] = ()
     if shown:
         print_note(*(line for each in shown for line in _describe_waiting(each)))
-        invocation.confirm(_describe_consequences(shown))
+        confirm_change(invocation, _describe_consequences(shown), Change(all_namespaces=True, approval=handler))
         approved = run_with_client(invocation, lambda truck: truck.cleanups.approve(handler, shown))
     else:
         print_note(f"Nothing waits for an approval in the places of {handler}.")

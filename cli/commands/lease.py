@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.forecasts import Change
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
@@ -33,6 +34,7 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
+from garbagetruck.cli.confirming import confirm_change
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.locating import describe_name_that_is_target, hints_if_empty, warn_if_name_is_target
 from garbagetruck.cli.output import shapes
@@ -649,16 +651,20 @@ def close_session(
     """
     if invocation.request_id and session_id[1:]:
         raise typer.BadParameter("--request-id covers only one request; close one session at a time, or leave it out")
+    change = Change(session_ids=session_id)
     if if_silent:
         if not on_behalf:
             raise typer.BadParameter("cannot be combined with --own; leave one out", param_hint="--if-silent")
-        invocation.confirm_or_warn(f"This ends the wait for silent holders; {CLOSE_IF_SILENT_RISK}.")
+        confirm_change(
+            invocation, f"This ends the wait for silent holders; {CLOSE_IF_SILENT_RISK}.", change, warns=True
+        )
         run_with_client(invocation, lambda truck: _close_silent_sessions(truck, invocation, session_id))
         return
-    invocation.confirm(
+    danger = (
         f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned, even if a"
         " process still uses it."
     )
+    confirm_change(invocation, danger, change)
 
     async def close_sessions(truck: Truck) -> None:
         total = 0

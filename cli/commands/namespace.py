@@ -7,12 +7,14 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.forecasts import Change
 from garbagetruck.base.namespace_settings import SETTINGS, Setting, Unit
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_prompt, command
 from garbagetruck.cli.arguments.namespace_flags import GivenSettings, with_setting_flags
 from garbagetruck.cli.calling import print_listing, run_with_client
+from garbagetruck.cli.confirming import fetch_forecast, print_forecast
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_note, print_record, print_result
@@ -129,7 +131,7 @@ def _confirm_and_describe_grace_change(
 ) -> list[str]:
     """Return sentences that describe the effects of setting this grace, and this shorter grace for temporary files.
 
-    If a grace gets shorter while orphans are waiting, first ask for confirmation, but only at a terminal.
+    If a grace gets shorter, first have that confirmed.
     """
     known = run_with_client(invocation, lambda truck: _get_namespace_or_none(truck, name))
     if known is None:
@@ -148,10 +150,8 @@ def _confirm_and_describe_grace_change(
         for what, old, new in changes
         if new != old
     ]
-    if known.usage.orphaned and any(new < old for _, old, new in changes):
-        effects.append(f"Up to {counted(known.usage.orphaned, 'orphan')} may be cleaned at once.")
-        if can_prompt():
-            invocation.confirm(" ".join(effects))
+    if any(new < old for _, old, new in changes):
+        _confirm_shorter_grace(invocation, known, Change(grace_ms=grace_ms, scratch_grace_ms=scratch_ms), effects)
     if (scratch_ms or 0) > new_ms:
         effects.append(
             "The scratch grace (for temporary things that only their maker has used) cannot be longer than the normal"
@@ -165,6 +165,15 @@ def _confirm_and_describe_grace_change(
             f"This unsets the scratch grace, so scratch files now wait for the full grace. {again} sets it again."
         )
     return effects
+
+
+def _confirm_shorter_grace(invocation: Invocation, known: Namespace, change: Change, effects: list[str]) -> None:
+    """If anything is waiting, print what will be deleted. Ask for confirmation only at a terminal."""
+    forecast = fetch_forecast(replace(invocation, namespace=known.name), change)
+    if known.usage.orphaned or forecast.deletions:
+        print_forecast(forecast)
+        if can_prompt():
+            invocation.confirm(" ".join(effects))
 
 
 async def _get_namespace_or_none(truck: Truck, name: str) -> Namespace | None:

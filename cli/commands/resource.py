@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.forecasts import Change
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import ERASING, IN_USE_RISK, Wait
@@ -40,6 +41,7 @@ from garbagetruck.cli.calling import (
     run_with_client,
 )
 from garbagetruck.cli.commands import resource_import
+from garbagetruck.cli.confirming import confirm_change
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.locating import (
     hints_if_empty,
@@ -85,7 +87,6 @@ app = typer.Typer(
 app.add_typer(resource_import.app)
 
 CONCURRENT_UNHOLDS_MAX = 32
-NAMES_SHOWN_MAX = 20
 STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
 """The states that `resource list --state` accepts. A cleaned resource cannot be listed, but only read by its name."""
 IN_DOUBT = "in_doubt"
@@ -277,7 +278,8 @@ def unhold(
         raise typer.BadParameter(
             "specify either RESOURCE and HOLD_ID, or, for many resources, --hold with an optional --prefix"
         )
-    invocation.confirm(f"Without hold {hold_id} the cleanup of {resource} may begin at once.")
+    danger = f"Without hold {hold_id} the cleanup of {resource} may begin at once."
+    confirm_change(invocation, danger, Change(hold_id=hold_id, resources=[resource]))
     run_with_client(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
     print_result(
         invocation.output,
@@ -301,8 +303,8 @@ def _remove_holds_by_prefix(invocation: Invocation, hold_id: str, prefix: str) -
         fail(f"no matching resource in namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
     chosen = counted(len(names), "resource")
     left = iter(names)
-    _warn_about_unprotected_resources(held)
-    invocation.confirm(f"Without hold {hold_id} the cleanup of {chosen} may begin at once.")
+    danger = f"Without hold {hold_id} the cleanup of {chosen} may begin at once, {IN_USE_RISK}."
+    confirm_change(invocation, danger, Change(hold_id=hold_id, name_prefix=prefix), warns=True)
 
     async def remove_remaining_holds(truck: Truck) -> None:
         for name in left:
@@ -319,22 +321,6 @@ def _remove_holds_by_prefix(invocation: Invocation, hold_id: str, prefix: str) -
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
     print_result(invocation.output, fields, "hold_id", f"removed hold {hold_id} from {chosen}")
-
-
-def _warn_about_unprotected_resources(held: list[Resource]) -> None:
-    """Warn about each resource that will be deleted when its only hold is removed.
-
-    The resource may still be in use by a running holder whose renewals were denied.
-    """
-    unprotected = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
-    for each in unprotected[:NAMES_SHOWN_MAX]:
-        whom = each.expected_end and each.expected_end.asks_first
-        condition = f" if {whom} agrees" if whom else ""
-        print_note(f"Warning: {printable(each.name)} has no lease, so it will be deleted{condition}, {IN_USE_RISK}")
-    if len(unprotected) > NAMES_SHOWN_MAX:
-        print_note(
-            f"Warning: {len(unprotected) - NAMES_SHOWN_MAX:,} more resources have no lease, and will be deleted too"
-        )
 
 
 def _filter_by_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:

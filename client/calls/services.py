@@ -9,6 +9,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
+from garbagetruck.base.forecasts import PERIOD_MS, UNKNOWN, Change, Forecast
 from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
 from garbagetruck.client.connection.connection import Reply, parse_batch_item_errors
@@ -621,6 +622,28 @@ class Cleanups(Service):
             page_size,
             places=lambda page: records_from_messages(PlacePreview, page.places),
         )
+
+    async def forecast(self, change: Change, *, timeout: float | None = None) -> Forecast:
+        """Say what will be deleted within the hour if an operator makes a change. The call itself changes nothing.
+
+        Args:
+            change: What the operator is about to do.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+        """
+        fields = asdict(change)
+        everywhere = fields.pop("all_namespaces")
+        fields["verdict"] = f"VERDICT_{change.verdict.upper() or 'UNSPECIFIED'}"
+        answer = await self._caller.read(
+            lambda stubs: stubs.cleanup.Preview,
+            timeout,
+            cleanup_pb2.PreviewRequest,
+            within_ms=PERIOD_MS,
+            change=cleanup_pb2.Change(**fields),
+            all_namespaces=everywhere,
+        )
+        if not answer.message.HasField("forecast"):
+            return UNKNOWN
+        return record_from_message(Forecast, answer.message.forecast)
 
     async def retry(
         self, resource: str, *, actor: str = "", retarget: bool = False, timeout: float | None = None

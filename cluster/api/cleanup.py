@@ -11,6 +11,9 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, owners, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
+from garbagetruck.cluster.api.forecasting.counting import Counting, check_change
+from garbagetruck.cluster.api.forecasting.fates import Prospect
+from garbagetruck.cluster.api.forecasting.wording import build_forecast
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
@@ -303,6 +306,10 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     size = pages.page_size(request.page_size)
     after = pages.parse_numeric_page_token(request, request.page_token)
     errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
+    if request.HasField("change"):
+        return await _forecast(call, request)
+    if request.all_namespaces:
+        raise errors.invalid("all_namespaces", "needs a change; without one, preview each namespace by itself")
     await call.require_namespace()
     missing = await find_missing_handlers(call)
     view = await call.read_for_expensive_query(request.consistency)
@@ -334,6 +341,21 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     if request.with_timers and not (request.page_token or request.labels):
         response.places.extend(preview_places(call, until_ms))
     return response
+
+
+async def _forecast(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb2.PreviewResponse:
+    """Say what will be deleted within `within_ms`, if an operator makes the request's change."""
+    namespace = selected_namespace_filter(request)
+    check_change(request.change, all_namespaces=request.all_namespaces, grace_ms_max=WALL_MS_MAX)
+    await call.require_namespace()
+    missing = await find_missing_handlers(call)
+    view = await call.read_for_expensive_query(request.consistency)
+    until_ms = view.clock_ms + request.within_ms
+    prospect = Prospect(view=view, missing=missing, change=request.change, namespace=namespace, until_ms=until_ms)
+    tally = await Counting(call, prospect).count(lambda each: _build_preview_row(call, view, missing, each, until_ms))
+    return cleanup_pb2.PreviewResponse(
+        cleanups=tally.rows, places=tally.places, forecast=build_forecast(tally, request)
+    )
 
 
 def _list_pending_cleanups_page(
@@ -454,6 +476,7 @@ def selected_namespace_filter(
     request: cleanup_pb2.PauseRequest
     | cleanup_pb2.ResumeRequest
     | cleanup_pb2.ListCleanupsRequest
+    | cleanup_pb2.PreviewRequest
     | event_pb2.WatchRequest
     | event_pb2.ListEventsRequest,
 ) -> str:

@@ -40,6 +40,10 @@ class CleanupQueries(StateReader):
         state = self._state
         return list(obstacles.explain_obstacles(state, resource, sweep_behind=backlog.blocks_all_claims(state)))
 
+    def list_obstacles(self, resource: Resource) -> list[Obstacle]:
+        """Return the obstacles to the resource's cleanup, quickly enough for a list."""
+        return list(obstacles.find_obstacles(self._state, resource, sweep_behind=False))
+
     def first_lasting_obstacle(self, resource: Resource, until_ms: int) -> Obstacle | None:
         """Return the first obstacle that would still block the resource's cleanup after `until_ms`.
 

@@ -3,7 +3,8 @@
 Each action first builds a `Plan`, which describes what will happen. The plan runs only after the operator confirms it.
 
 Invariant: on confirmation the plan is built again, and runs only if the state that it describes (`Plan.seen`) still
-matches what the operator saw. These actions are exceptions:
+matches what the operator saw, and if it deletes no more than was shown. What it deletes is the API's forecast, which
+the commands show, too. These actions have no `Plan.seen`:
 
 - Decisions on selected cleanups, such as a retry, are checked against the cleanups' revisions instead.
 - Pauses and holds need no check, because they only protect data.
@@ -13,25 +14,25 @@ matches what the operator saw. These actions are exceptions:
 
 import re
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.forecasts import PERIOD_MS
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.units import DAY_MS, HOUR_MS
-from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK, Wait
+from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK
 from garbagetruck.cluster.api.errors import CallError, from_refusal, invalid
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
-from garbagetruck.cluster.observe.console.pages import WAITING, has_sampled_lease_times
+from garbagetruck.cluster.observe.console.pages import has_sampled_lease_times
 from garbagetruck.cluster.observe.console.rendering import build_resource_url, format_timestamp
 from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Visit, sum_usage_by_namespace
 from garbagetruck.v1 import cleanup_pb2
 
-PREVIEW_ROWS_MAX = 1_000
 RELEASE_CALLS_MAX = 100
 """The maximum number of `BatchRelease` calls for one confirmed action.
 
@@ -70,6 +71,18 @@ class Result:
     failures: Sequence[str] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """What an action will delete, according to the API's forecast."""
+
+    deletions: int = 0
+    sentences: Sequence[str] = ()
+    cleanups: Sequence[Any] = ()
+    """The first resources among the deletions."""
+    files: Sequence[str] = ()
+    """A few of the files without rows among them."""
+
+
 type Run = Callable[[], Awaitable[Result]]
 
 
@@ -84,6 +97,8 @@ class Plan:
     """The URL to return to after the action has run or was cancelled."""
     seen: str = ""
     """Describes the state that the plan is based on. If it changes before the confirmation, nothing runs."""
+    forecast: Forecast = Forecast()
+    """If more would be deleted by the time of the confirmation, nothing runs."""
     cleanups: Sequence[Any] = ()
     leases: Sequence[Any] = ()
     subject: str = ""
@@ -100,6 +115,14 @@ def _make_api_call_runner(visit: Visit, summary: str, method: str, **fields: Any
         return Result(summary)
 
     return run_action
+
+
+async def _fetch_forecast(visit: Visit, namespace: str, **change: Any) -> Forecast:
+    """Ask what this change deletes in a namespace, or in the whole cluster if `namespace` is empty."""
+    answer = await visit.call(
+        "CleanupService.Preview", namespace=namespace, all_namespaces=not namespace, within_ms=PERIOD_MS, change=change
+    )
+    return Forecast(answer.forecast.deletions, answer.forecast.sentences, answer.cleanups, answer.forecast.files)
 
 
 def _get_selected_scope(visit: Visit) -> tuple[str, dict[str, Any]]:
@@ -128,10 +151,9 @@ async def plan_pause(visit: Visit) -> Plan:
 async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     """Plan the end of a pause or the release of a brake, with a preview of what will be deleted within the hour."""
     where, fields = _get_selected_scope(visit)
-    namespaces = await visit.fetch_namespaces()
     status = (await visit.call("ClusterService.GetStatus")).status
     if visit.get("ns"):
-        ((_, namespace),) = namespaces.rows
+        ((_, namespace),) = (await visit.fetch_namespaces()).rows
         brake = namespace.brake_state
         why = namespace.pause.reason
         paused = visit.get("ns") in status.cleanup.paused_namespaces
@@ -143,19 +165,8 @@ async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     if not is_stopped:
         expected_state = "braked" if release_brake else "paused"
         raise from_refusal(Refused(Reason.NOT_PAUSED, f"{where} is not {expected_state} any more"))
-    orphans = sum_usage_by_namespace(namespaces, "orphaned", "due")
-    found = await visit.fetch_rows("CleanupService.Preview", orphans, PREVIEW_ROWS_MAX, within_ms=HOUR_MS)
-    # This may overcount: the preview reports only the first reason that blocks a cleanup, and there may be another.
-    to_delete = [each for _, each in found.rows if each.state in WAITING and not _is_protected_from_deletion(each)]
-    effects = [f"Up to {counted(len(to_delete), 'resource')} of {where} will be deleted within the hour."]
-    if found.more or namespaces.more:
-        scope = f"-n {visit.get('ns')}" if visit.get("ns") else "-A"
-        effects[0] = (
-            f"This preview covers only a part of {where}: in it, up to {counted(len(to_delete), 'resource')} will be "
-            f"deleted within the hour. Resources without a lease: {sum(orphans.values()):,}; "
-            f"`garbagetruck cleanup preview {scope} --within 1h` lists everything that will be deleted."
-        )
-    effects.append("A resource whose last lease or timer ends meanwhile is deleted as well, and is not counted here.")
+    forecast = await _fetch_forecast(visit, visit.get("ns"), ends_pause=True, releases_brake=release_brake)
+    effects = list(forecast.sentences)
     seen = f"paused ({why or 'no reason given'})" if paused else "not paused"
     if release_brake:
         seen += f", {counted(brake.missing_holders, 'holder')} missing"
@@ -168,17 +179,7 @@ async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     run = _make_api_call_runner(
         visit, f"{done} in {where}", "CleanupService.Resume", release_brake=release_brake, **fields
     )
-    return Plan(title, effects, run, "/", seen, to_delete, is_dangerous=True)
-
-
-def _is_protected_from_deletion(cleanup: Any) -> bool:
-    """Return True if a hold or a keep will stop this cleanup from deleting anything, even after cleanups resume.
-
-    In a cleanup with several steps, a keep protects only one step's target, so the other steps may still delete.
-    """
-    if cleanup.blocked_by in (Wait.HOLD, Wait.CONTAINS_KEPT):
-        return True
-    return cleanup.blocked_by == Wait.KEPT and not cleanup.steps
+    return Plan(title, effects, run, "/", seen, forecast, forecast.cleanups, is_dangerous=True)
 
 
 async def plan_close_breaker(visit: Visit) -> Plan:
@@ -188,13 +189,15 @@ async def plan_close_breaker(visit: Visit) -> Plan:
     breaker = next((each for each in status.breakers if each.handler == handler), None)
     if breaker is None:
         raise from_refusal(Refused(Reason.NOT_PAUSED, f"the breaker of handler {handler!r} is not open"))
+    forecast = await _fetch_forecast(visit, "", handler=handler)
     effects = (
-        f"The due cleanups of handler {handler} run again at once. Due cleanups in the cluster: {status.due:,}.",
+        f"The due cleanups of handler {handler} run again at once.",
+        *forecast.sentences,
         "If the handler still fails, they use up attempts until the breaker opens again.",
     )
     fields = {"handler": handler, "reason": visit.get("reason")}
     run = _make_api_call_runner(visit, "The breaker is closed", "CleanupService.CloseBreaker", **fields)
-    return Plan("Close the breaker", effects, run, "/cleanups", f"open ({breaker.reason})")
+    return Plan("Close the breaker", effects, run, "/cleanups", f"open ({breaker.reason})", forecast, forecast.cleanups)
 
 
 async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> Plan:
@@ -232,26 +235,33 @@ async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> 
         return Result(f"{title}: recorded for {settled} of {counted(len(matches), 'cleanup')}", failures)
 
     effects = [effect, f"This concerns {counted(len(unchanged), 'resource')}. {detail}"]
+    forecast = await _fetch_forecast_of_verdict(visit, verdict, unchanged)
+    effects += forecast.sentences
     if verdict == cleanup_pb2.VERDICT_NOW:
         locked = (each.resource for each in unchanged if each.locked and not each.erasure)
         effects += (f"A running program has locked {name}. This overrules that lock." for name in locked)
-        effects += _describe_questions(unchanged)
     if verdict != cleanup_pb2.VERDICT_RETRY:
         effects += (
             f"This does not apply to {each.resource}: it is {each.erasure}." for each in unchanged if each.erasure
         )
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of the selected cleanups changed in the meantime, and will be skipped.")
-    return Plan(title, effects, run_action, "/cleanups", cleanups=unchanged, is_dangerous=is_dangerous)
+    return Plan(
+        title, effects, run_action, "/cleanups", forecast=forecast, cleanups=unchanged, is_dangerous=is_dangerous
+    )
 
 
-def _describe_questions(records: Sequence[Any]) -> list[str]:
-    """Return sentences that say how many of these resources may stay, because their cleanups ask somebody first."""
-    asked = Counter(each.expected_end.asks_first for each in records if each.expected_end.asks_first)
-    return [
-        f"{counted(count, 'resource')} may stay, because {whom} is asked first."
-        for whom, count in sorted(asked.items())
-    ]
+async def _fetch_forecast_of_verdict(visit: Visit, verdict: int, cleanups: Sequence[Any]) -> Forecast:
+    """Ask each namespace what the verdict deletes of these cleanups."""
+    namespaces = sorted({each.namespace for each in cleanups})
+    deletions = 0
+    sentences: list[str] = []
+    for namespace in namespaces:
+        names = [each.resource for each in cleanups if each.namespace == namespace]
+        part = await _fetch_forecast(visit, namespace, verdict=verdict, resources=names)
+        deletions += part.deletions
+        sentences += [f"In namespace {namespace}: {' '.join(part.sentences)}"] if namespaces[1:] else part.sentences
+    return Forecast(deletions, sentences)
 
 
 async def _fetch_selected_resource(visit: Visit) -> tuple[Any, dict[str, str], str, str]:
@@ -308,21 +318,18 @@ async def plan_remove_hold(visit: Visit) -> Plan:
     found, fields, back, seen = await _fetch_selected_resource(visit)
     others = sum(each.id != visit.get("hold") for each in found.holds)
     effects = [f"Afterwards {counted(found.lease_count, 'lease')} and {counted(others, 'hold')} protect the resource."]
-    if not (others or found.lease_count or found.kept_by or found.only_protects):
-        effects.append(
-            f"As soon as its grace is over, which may be now, its cleanup deletes {_format_remaining_targets(found)}."
-        )
+    forecast = await _fetch_forecast(visit, found.namespace, hold_id=visit.get("hold"), resources=[found.name])
+    effects += forecast.sentences
+    if forecast.deletions:
+        effects.append(f"Its cleanup deletes {_format_remaining_targets(found)}.")
         if found.erasure:
             effects.append(f"It is {found.erasure}, so there is no grace, and what was kept is deleted too.")
         else:
             effects.append("Targets that were kept are not deleted.")
-        effects += _describe_questions([found])
-    elif found.only_protects and not (others or found.lease_count):
-        effects.append(f"If its last row has gone, {found.target} is deleted once the undo window is over.")
     run = _make_api_call_runner(
         visit, "The hold is removed", "ResourceService.Unhold", hold_id=visit.get("hold"), **fields
     )
-    return Plan("Remove the hold", effects, run, back, seen, subject=found.name, is_dangerous=True)
+    return Plan("Remove the hold", effects, run, back, seen, forecast, subject=found.name, is_dangerous=True)
 
 
 async def plan_forget(visit: Visit) -> Plan:
@@ -375,8 +382,10 @@ async def plan_end_leases(visit: Visit) -> Plan:
 
     qualifier = "at most " if has_sampled_lease_times(holder) else ""
     heard = f"{qualifier}{format_remaining(holder.silent_ms)} ago"
+    forecast = await _fetch_forecast(visit, visit.get("ns") or DEFAULT_NAMESPACE, holder=holder.name)
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. The holder was last heard {heard}.",
+        *forecast.sentences,
         (
             "Each resource without another lease, a hold or a keep is deleted after what was left of its lease, and"
             " its grace. No brake stops that."
@@ -387,7 +396,15 @@ async def plan_end_leases(visit: Visit) -> Plan:
     seen = f"{counted(holder.leases, 'lease')}, {silence}"
     leases = (await visit.call("LeaseService.ListLeases", page_size=GLANCE_ROWS_MAX, **fields)).leases
     return Plan(
-        "End the leases", effects, run_action, "/holders", seen, leases=leases, subject=holder.name, is_dangerous=True
+        "End the leases",
+        effects,
+        run_action,
+        "/holders",
+        seen,
+        forecast,
+        leases=leases,
+        subject=holder.name,
+        is_dangerous=True,
     )
 
 
@@ -409,7 +426,18 @@ async def plan_close_silent_sessions(visit: Visit) -> Plan:
         return Result(f"Closed {closed} of {counted(len(session_ids), 'session')}", left_out)
 
     effect = f"This closes up to {counted(len(session_ids), 'silent session')}; {CLOSE_IF_SILENT_RISK}."
-    return Plan("End the wait", (effect,), run_action, "/", is_dangerous=True, needs_reason=False)
+    forecast = await _fetch_forecast(visit, visit.get("ns") or DEFAULT_NAMESPACE, session_ids=session_ids)
+    effects = (effect, *forecast.sentences)
+    return Plan(
+        "End the wait",
+        effects,
+        run_action,
+        "/",
+        forecast=forecast,
+        cleanups=forecast.cleanups,
+        is_dangerous=True,
+        needs_reason=False,
+    )
 
 
 async def plan_leadership_transfer(visit: Visit) -> Plan:

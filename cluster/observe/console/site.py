@@ -27,7 +27,7 @@ from grpc import StatusCode
 
 from garbagetruck.cluster.api.errors import CallError, from_reason
 from garbagetruck.cluster.observe.console import browsing, history, pages
-from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
+from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS, Plan
 from garbagetruck.cluster.observe.console.rendering import FOLDER, get_template_environment
 from garbagetruck.cluster.observe.console.visit import ROWS_MAX, Context, Curves, Invoke, Visit
 from garbagetruck.cluster.status import NodeStatus
@@ -85,7 +85,7 @@ OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """Matches a URL path on this site. A redirect after a login must match it, so that it cannot lead to another site."""
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 LOGGED_FIELDS = ("ns", "name", "holder", "handler", "member", "duration")
-FORM_FIELDS = ("reason", "seen", "request_id")
+FORM_FIELDS = ("reason", "seen", "deletions", "allow_more", "request_id")
 """The fields that an action's confirmation form sets itself.
 
 Values for them in a link's URL are dropped, so that a link cannot prefill them.
@@ -208,13 +208,18 @@ class Console:
         name = request.match_info["action"]
         reason = visit.get("reason")
         plan = await ACTIONS[name](visit)
-        if request.method != "POST" or not visit.get("request_id"):
+        is_confirmed = request.method == "POST" and bool(visit.get("request_id"))
+        has_grown = is_confirmed and _deletes_more_than_shown(plan, visit)
+        if not is_confirmed:
             code = 200
             problem = ""
             reason = ""
         elif visit.get("seen").split() != plan.seen.split():  # Ignore whitespace: browsers change line endings.
             code = 409
             problem = "The state changed after the page was loaded, so nothing was done. Check it, and confirm again."
+        elif has_grown:
+            code = 409
+            problem = "More would be deleted than the page has shown, so nothing was done. Check it, and confirm again."
         elif (plan.needs_reason and not reason.strip()) or len(reason.encode()) > REASON_BYTES_MAX:
             code = 400
             problem = f"Give a reason, of at most {REASON_BYTES_MAX:,} bytes."
@@ -228,9 +233,21 @@ class Console:
                 request, visit, "message", code, title=result.summary, lines=result.failures, back=plan.back
             )
         hidden = [each for each in visit.fields if each[0] not in (*FORM_FIELDS, "action")]
-        hidden += [("seen", plan.seen), ("request_id", secrets.token_hex(16))]
+        hidden += [
+            ("seen", plan.seen),
+            ("deletions", str(plan.forecast.deletions)),
+            ("request_id", secrets.token_hex(16)),
+        ]
         return self._render_page(
-            request, visit, "confirm", code, plan=plan, hidden=hidden, problem=problem, reason=reason
+            request,
+            visit,
+            "confirm",
+            code,
+            plan=plan,
+            hidden=hidden,
+            problem=problem,
+            reason=reason,
+            has_grown=has_grown,
         )
 
     # -- Logins --------------------------------------------------------------------------------------------------------
@@ -360,6 +377,15 @@ def _is_same_origin(request: web.Request) -> bool:
     if site := request.headers.get("Sec-Fetch-Site"):
         return site in ("same-origin", "none")
     return request.headers.get("Origin") in (f"{request.scheme}://{request.host}", f"https://{request.host}")
+
+
+def _deletes_more_than_shown(plan: Plan, visit: Visit) -> bool:
+    """In a busy cluster the number never stops growing, so the operator can allow that after the first refusal."""
+    try:
+        shown = int(visit.get("deletions") or 0)
+    except ValueError:
+        shown = 0
+    return plan.forecast.deletions > shown and not visit.get("allow_more")
 
 
 def _get_read_only_reason(request: web.Request, visit: Visit) -> str:

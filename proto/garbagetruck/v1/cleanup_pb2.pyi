@@ -1066,6 +1066,8 @@ class PreviewRequest(_message.Message):
     WITHIN_MS_FIELD_NUMBER: _builtins.int
     WITH_TIMERS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    ALL_NAMESPACES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resources. Empty = "default"."""
     consistency: _header_pb2.ReadConsistency.ValueType
@@ -1082,9 +1084,17 @@ class PreviewRequest(_message.Message):
     """Also list LIVE resources whose last lease is a timer or a ticket, and ends with its grace within that time. Their
     `due_ms` is that end.
     """
+    all_namespaces: _builtins.bool
+    """The `change` is made to the whole cluster."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Only resources bearing all of these labels, with these values."""
+
+    @_builtins.property
+    def change(self) -> Global___Change:
+        """What an operator is about to do. The answer is then a single page with a `forecast`, for which `page_size`,
+        `page_token`, `with_timers` and `labels` do not count.
+        """
 
     def __init__(
         self,
@@ -1096,14 +1106,137 @@ class PreviewRequest(_message.Message):
         within_ms: _builtins.int = ...,
         with_timers: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        change: Global___Change | None = ...,
+        all_namespaces: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "labels", b"labels", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "with_timers", b"with_timers", "within_ms", b"within_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "change", b"change", "consistency", b"consistency", "labels", b"labels", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "with_timers", b"with_timers", "within_ms", b"within_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PreviewRequest: _TypeAlias = PreviewRequest  # noqa: Y015
+
+@_typing.final
+class Change(_message.Message):
+    """What an operator is about to do in a namespace, or in the whole cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDS_PAUSE_FIELD_NUMBER: _builtins.int
+    RELEASES_BRAKE_FIELD_NUMBER: _builtins.int
+    ENDS_WAIT_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    APPROVAL_FIELD_NUMBER: _builtins.int
+    HOLD_ID_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    SESSION_IDS_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
+    SCRATCH_GRACE_MS_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
+    NAME_PREFIX_FIELD_NUMBER: _builtins.int
+    ends_pause: _builtins.bool
+    """The pause ends, as with Resume."""
+    releases_brake: _builtins.bool
+    """The brake is released, as with ResumeRequest.release_brake."""
+    ends_wait: _builtins.bool
+    """The wait after a restore ends, as with ResumeRequest.end_wait."""
+    handler: _builtins.str
+    """The cleanups of this handler go on, because its breaker is closed, or its stores are accepted."""
+    approval: _builtins.str
+    """What waits in the places of this handler is approved."""
+    hold_id: _builtins.str
+    """The hold with this id is removed from the resources that have it."""
+    verdict: Global___Verdict.ValueType
+    """The resources get this verdict."""
+    holder: _builtins.str
+    """All leases of this holder are released on its behalf."""
+    grace_ms: _builtins.int
+    """The namespace gets this least grace, in milliseconds."""
+    scratch_grace_ms: _builtins.int
+    """The namespace gets this scratch grace, in milliseconds."""
+    name_prefix: _builtins.str
+    """Only the resources whose names begin with this are changed."""
+    @_builtins.property
+    def session_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These sessions are closed on their holders' behalf."""
+
+    @_builtins.property
+    def resources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only the resources with these names are changed."""
+
+    def __init__(
+        self,
+        *,
+        ends_pause: _builtins.bool = ...,
+        releases_brake: _builtins.bool = ...,
+        ends_wait: _builtins.bool = ...,
+        handler: _builtins.str = ...,
+        approval: _builtins.str = ...,
+        hold_id: _builtins.str = ...,
+        verdict: Global___Verdict.ValueType = ...,
+        holder: _builtins.str = ...,
+        session_ids: _abc.Iterable[_builtins.str] | None = ...,
+        grace_ms: _builtins.int | None = ...,
+        scratch_grace_ms: _builtins.int | None = ...,
+        resources: _abc.Iterable[_builtins.str] | None = ...,
+        name_prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "_scratch_grace_ms", b"_scratch_grace_ms", "grace_ms", b"grace_ms", "scratch_grace_ms", b"scratch_grace_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "_scratch_grace_ms", b"_scratch_grace_ms", "approval", b"approval", "ends_pause", b"ends_pause", "ends_wait", b"ends_wait", "grace_ms", b"grace_ms", "handler", b"handler", "hold_id", b"hold_id", "holder", b"holder", "name_prefix", b"name_prefix", "releases_brake", b"releases_brake", "resources", b"resources", "scratch_grace_ms", b"scratch_grace_ms", "session_ids", b"session_ids", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
+    _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
+    _WhichOneofReturnType__scratch_grace_ms: _TypeAlias = _typing.Literal["scratch_grace_ms"]  # noqa: Y015
+    _WhichOneofArgType__scratch_grace_ms: _TypeAlias = _typing.Literal["_scratch_grace_ms", b"_scratch_grace_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_ms) -> _WhichOneofReturnType__grace_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scratch_grace_ms) -> _WhichOneofReturnType__scratch_grace_ms | None: ...
+
+Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class Forecast(_message.Message):
+    """What will be deleted within `within_ms` after a change, of the resources and places that the change concerns."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELETIONS_FIELD_NUMBER: _builtins.int
+    SENTENCES_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    deletions: _builtins.int
+    """The most resources and files that are deleted, apart from what `sentences` leave out."""
+    @_builtins.property
+    def sentences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The forecast for people. The first sentence has the total."""
+
+    @_builtins.property
+    def resources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the first 100 resources, for people. The response's `cleanups` are the same ones."""
+
+    @_builtins.property
+    def files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths or URLs of a few of the files without rows."""
+
+    def __init__(
+        self,
+        *,
+        deletions: _builtins.int = ...,
+        sentences: _abc.Iterable[_builtins.str] | None = ...,
+        resources: _abc.Iterable[_builtins.str] | None = ...,
+        files: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "files", b"files", "resources", b"resources", "sentences", b"sentences"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Forecast: _TypeAlias = Forecast  # noqa: Y015
 
 @_typing.final
 class PreviewResponse(_message.Message):
@@ -1116,6 +1249,7 @@ class PreviewResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     WITH_TIMERS_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
+    FORECAST_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
     with_timers: _builtins.bool
@@ -1137,6 +1271,10 @@ class PreviewResponse(_message.Message):
         `with_timers` and no `labels`.
         """
 
+    @_builtins.property
+    def forecast(self) -> Global___Forecast:
+        """Only if the request has a `change`."""
+
     def __init__(
         self,
         *,
@@ -1145,10 +1283,11 @@ class PreviewResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         with_timers: _builtins.bool = ...,
         places: _abc.Iterable[Global___PlacePreview] | None = ...,
+        forecast: Global___Forecast | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["forecast", b"forecast", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "header", b"header", "next_page_token", b"next_page_token", "places", b"places", "with_timers", b"with_timers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "forecast", b"forecast", "header", b"header", "next_page_token", b"next_page_token", "places", b"places", "with_timers", b"with_timers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1166,6 +1305,7 @@ class PlacePreview(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
+    MAY_BE_MORE_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """The folder or the bucket's prefix, with a slash at its end."""
     description: _builtins.str
@@ -1173,9 +1313,11 @@ class PlacePreview(_message.Message):
     problem: _builtins.str
     """Why no survey is complete. If it is set, the numbers say nothing."""
     files: _builtins.int
-    """How many files become orphans, unless a row names or mentions them again."""
+    """How many files reach the end of their undo window and grace, unless a row names or mentions them again."""
     awaiting_approval: _builtins.int
     """How many more stay until an operator approves, because more rows went than `rows_max` allows."""
+    may_be_more: _builtins.bool
+    """Further files can go in that time, such as those whose rows were deleted since the last survey."""
     @_builtins.property
     def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The paths or URLs of a few of the `files`."""
@@ -1189,10 +1331,11 @@ class PlacePreview(_message.Message):
         files: _builtins.int = ...,
         awaiting_approval: _builtins.int = ...,
         examples: _abc.Iterable[_builtins.str] | None = ...,
+        may_be_more: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "description", b"description", "examples", b"examples", "files", b"files", "place", b"place", "problem", b"problem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "description", b"description", "examples", b"examples", "files", b"files", "may_be_more", b"may_be_more", "place", b"place", "problem", b"problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -208,9 +208,10 @@ class CleanupServiceServicer:
 
     def Preview(self, request, context):
         """Lists the cleanups that are running, or would run within a given time if nothing changed, each with its obstacle. A
-        page may be short, even empty, before the last.
+        page may be short, even empty, before the last. With a `change`, it forecasts what will be deleted after that.
 
-        Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
+        Errors: INVALID_ARGUMENT (within_ms, page_size, page_token, change, all_namespaces), NOT_FOUND
+        (NAMESPACE_NOT_FOUND).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -83,9 +83,10 @@ class CleanupServiceStub:
     """
     Preview: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.PreviewRequest, _cleanup_pb2.PreviewResponse]
     """Lists the cleanups that are running, or would run within a given time if nothing changed, each with its obstacle. A
-    page may be short, even empty, before the last.
+    page may be short, even empty, before the last. With a `change`, it forecasts what will be deleted after that.
 
-    Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
+    Errors: INVALID_ARGUMENT (within_ms, page_size, page_token, change, all_namespaces), NOT_FOUND
+    (NAMESPACE_NOT_FOUND).
     """
     ListHandlers: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ListHandlersRequest, _cleanup_pb2.ListHandlersResponse]
     """Lists the leader's handlers with their workers, and the cleanups that wait for them. A grant for a part of the
@@ -247,9 +248,10 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_cleanup_pb2.PreviewRequest, _abc.Awaitable[_cleanup_pb2.PreviewResponse]],
     ) -> _abc.Awaitable[_cleanup_pb2.PreviewResponse]:
         """Lists the cleanups that are running, or would run within a given time if nothing changed, each with its obstacle. A
-        page may be short, even empty, before the last.
+        page may be short, even empty, before the last. With a `change`, it forecasts what will be deleted after that.
 
-        Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
+        Errors: INVALID_ARGUMENT (within_ms, page_size, page_token, change, all_namespaces), NOT_FOUND
+        (NAMESPACE_NOT_FOUND).
         """
 
     @_abc_1.abstractmethod

@@ -34,7 +34,7 @@ async def test_commands_say_who_is_asked(site):
     assert (await output_of(api, "resource list")).count("(grace), if the database agrees") == 1
     assert (await fields(api, "cleanup get row"))["expected_end"]["asks_first"] == "the database"
     assert "asks_first" not in (await fields(api, "resource get plain"))["expected_end"]
-    assert f"1 may stay, because {ASKED}" in await output_of(api, "cleanup now --all --dry-run")
+    assert f"1 resource may stay, because {ASKED}" in await output_of(api, "cleanup now --all --dry-run")
     assert ASKED in await output_of(api, "cleanup now row --reason x --yes")
 
 

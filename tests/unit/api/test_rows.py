@@ -317,8 +317,8 @@ async def test_the_preview_counts_the_files_that_go_in_time(site):
     summary = dataclasses.replace(
         PLACE.summary,
         amounts={Standing.WAITING: Amount(2, 0), Standing.EXCESS: Amount(5, 0)},
-        examples={Standing.WAITING: ["undo", "later"]},
-        going=[(now_ms + 2 * DAY_MS, 1), (now_ms + 4 * DAY_MS, 1)],
+        coming_examples=["undo", "later"],
+        coming=[(now_ms + 2 * DAY_MS, 1), (now_ms + 4 * DAY_MS, 1)],
     )
     site.place.facts = dataclasses.replace(PLACE, summary=summary)
     (place,) = (await fields(site.api, "cleanup preview --within 3d -A"))["places"]

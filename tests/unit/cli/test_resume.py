@@ -41,7 +41,7 @@ async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
     restored.gateway.apply(at_ms=restored.gateway.clock_ms + 8 * 86_400_000)
     (command,) = re.findall(r"keep all: .*\n  go on: (.*--end-wait.*)", await output_of(restored, "status"))
     preview = await as_printed(command.replace(" --yes", ""), exits=2)
-    assert re.match(r"Warning: .* 1 thing in doubt.*\nold\n1 thing due now", preview.stderr)
+    assert re.match(r"Warning: .* 1 thing in doubt.*\nUp to 1 resource .*\n  old\n", preview.stderr)
     assert not restored.gateway.machine.ready(1)
     assert "except" not in (await as_printed(f"{command} --yes")).output
     assert [each.name for each in restored.gateway.machine.ready(1)] == ["old"]
@@ -69,7 +69,9 @@ async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_resto
     machine, line = two_restored.gateway.machine, "cleanup resume -A --end-wait"
     with two_restored.untouched():
         said = await output_of(two_restored, line, 2)
-    assert all(each in said for each in ("old-a\n", "old-b\n", "b has 1 thing in doubt", "wait for tickets"))
+    assert all(
+        each in said for each in ("old-a (in a)\n", "old-b (in b)\n", "b has 1 thing in doubt", "wait for tickets")
+    )
     for _ in range(2):
         said = await output_of(two_restored, f"{line} --yes --request-id once")
         assert "a running program" in said
@@ -100,7 +102,7 @@ async def test_printed_unhold_names_what_a_refused_program_loses(restored):
     restored.gateway.apply(NoteRefusal(restored.gateway.clock_ms, "default", "", lost=("old",)))
     notice = (await fields(restored, "status"))["cleanup"]["held_back"][0]
     assert "even if a running program still uses it" in notice["description"]
-    assert "old has no lease, so it will be deleted" in (await as_printed(notice["go_on"])).stderr
+    assert "even if a running program still uses it" in (await as_printed(notice["go_on"])).stderr
 
 
 async def test_status_tells_how_to_keep_what_was_meant_to_stay(restored, monkeypatch):

@@ -52,7 +52,8 @@ async def test_namespace_set_says_what_a_grace_changes(api):
     await unused(api, "a")
     assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] is None
     said = await output_of(api, "namespace set --grace-min 30m --scratch-grace 10s")
-    assert "from 1h to 30m.\nThe scratch grace of default changes from 1h to 10s.\nUp to 1 orphan may be" in said
+    assert "from 1h to 30m.\nThe scratch grace of default changes from 1h to 10s." in said
+    assert "Up to 1 resource will be deleted within 1h" in said
     assert (await output_of(api, "namespace get -o wide")).split()[-1] == "10s"
 
     said = await output_of(api, "namespace set --grace-min 2h")

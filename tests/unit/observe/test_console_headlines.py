@@ -8,10 +8,10 @@ import pytest
 
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.api.forecasting import counting
 from garbagetruck.cluster.machine.reads.lease_lists import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import OpenBreaker, PauseCleanups, ReportCleanup
-from garbagetruck.cluster.observe.console import actions
 from garbagetruck.v1 import cluster_pb2, resource_pb2
 from tests.support.console import GRANTS, TOKENS
 from tests.support.orphans import claim, dead_letter, orphan
@@ -40,7 +40,7 @@ async def breaker(site):
 
 @pytest.mark.parametrize(
     ("stop", "title"),
-    [(pause, "Cleanups are paused"), (brake, "A brake holds cleanups back"), (breaker, "A handler keeps failing")],
+    [(pause, "Paused"), (brake, "Brake"), (breaker, "Breaker")],
 )
 async def test_status_pages_mention_blocked_cleanups(site, stop, title):
     assert "held back" not in (await site.get("/cluster")).text
@@ -84,7 +84,7 @@ async def test_full_disk_is_critical_and_comes_first(site, path):
 async def test_wait_after_a_restore_names_the_command_that_ends_it(site, monkeypatch):
     notice = cluster_pb2.CleanupNotice(kind="restored", description="waits", go_on="garbagetruck cleanup resume -n a")
     change_answers(monkeypatch, "ClusterService.GetStatus", lambda it: it.status.cleanup.held_back.append(notice))
-    assert f"end the wait with <code>{notice.go_on}</code>" in (await site.get("/")).body
+    assert f"To end the wait, run <code>{notice.go_on}</code>" in (await site.get("/")).body
 
 
 async def test_first_page_says_nothing_twice(site):
@@ -96,8 +96,8 @@ async def test_first_page_says_nothing_twice(site):
     shown = Page(page, page.body.partition("<main")[2].partition('class="tiles"')[0]).text
     sentences = [each.strip() for each in re.split(r"[.:] ", shown)]
     assert (shown.count(headline(page)[1]), shown.count("needs attention") <= 1) == (1, True)
-    assert sentences.count("No paused cleanup starts until somebody ends the pause") == 1
-    assert "A trash is purged only if its disk is nearly full" in shown
+    assert sentences.count("Ask whoever paused the cleanups, and then run `cleanup resume`") == 1
+    assert "only a full disk purges a trash" in shown
 
 
 async def test_first_page_tells_of_early_purges(site):
@@ -124,9 +124,9 @@ async def test_overdue_things_are_shown_by_namespace_and_reason(site):
     assert "nothing is overdue" in (await site.get("/")).text
     site.wait(DAY_MS)
     now, media = await site.get("/"), await site.get("/namespaces/media")
-    assert "default 1d warning waits for an operator" in now.text
-    assert ("media 1d warning waits for a pause to end" in now.text, "nothing is overdue" in now.text) == (True, False)
-    assert ("media 1d warning waits for a pause" in media.text, "waits for an operator" in media.text) == (True, False)
+    assert "default 1d warning dead letter" in now.text
+    assert ("media 1d warning paused" in now.text, "nothing is overdue" in now.text) == (True, False)
+    assert ("media 1d warning paused" in media.text, "warning dead letter" in media.text) == (True, False)
 
 
 async def fail(site):
@@ -178,12 +178,13 @@ async def test_times_from_a_sample_of_leases_are_shown_as_bounds(site):
 
 @pytest.mark.parametrize(("scope", "flags"), [("", ["-A"]), ("?ns=default", ["-n", "default"])])
 async def test_preview_command_includes_scope(site, monkeypatch, scope, flags):
-    monkeypatch.setattr(actions, "PREVIEW_ROWS_MAX", 1)
+    monkeypatch.setattr(counting, "ROWS_MAX", 1)
+    monkeypatch.setattr(counting, "ITEMS_PER_SLICE", 1)
     for name in "ab":
         await orphan(site.api, name, name)
     await site.confirm(await site.get(f"/do/pause{scope}"))
     (command,) = re.findall("`(.*?)`", (await site.get(f"/do/resume{scope}")).text)
-    assert shlex.split(command) == ["garbagetruck", "cleanup", "preview", *flags, "--within", "1h"]
+    assert shlex.split(command) == ["garbagetruck", "cleanup", "preview", *flags, "--within", "1h", "--all"]
 
 
 async def test_hint_shows_endpoints_only_without_auth(site, tmp_path):

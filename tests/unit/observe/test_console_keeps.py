@@ -86,7 +86,7 @@ async def test_orphan_containing_keep_offers_no_cleanup(site):
     await site.lease("folder", release=True)
     site.wait(2_001)
     now = await site.get("/")
-    assert now.text.startswith("Some orphans stay, because they contain something kept")
+    assert now.text.startswith("Contains kept")
     assert (await site.get(now.links("view=")[0])).links("/r/") == ["/r/default/folder"]
     page = await site.get("/r/default/folder")
     assert [each.split("?")[0] for each in page.links("/do/")] == ["/do/hold", "/do/forget"]
