@@ -287,7 +287,7 @@ class Leasing:
     async def note_copy(self, lease: Lease, timeout: float | None) -> None:
         """Have the cluster record that the leased file has a permanent copy, so that it skips the trash."""
 
-        def send() -> Awaitable[NoteCopyResponse]:
+        def send() -> Awaitable[Reply[NoteCopyResponse]]:
             return self.caller.mutate(
                 lambda stubs: stubs.temporary.NoteCopy, timeout, NoteCopyRequest, lease_id=lease.id
             )

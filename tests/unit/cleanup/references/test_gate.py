@@ -87,11 +87,11 @@ async def test_cleanup_now_overrules_neither_the_survey_nor_the_trash(stage, row
 
 
 async def test_i19_source_of_a_copy_keeps_its_undo_in_a_place(stage, rows, photos):
-    source = stage.orphan(photos / "source")
-    lease = stage.driver.lease("source")
+    source = stage.orphan(photos / "upload-9f86d081884c7d659a2f.jpg")
+    lease = stage.driver.lease(source.name)
     stage.apply(NoteCopy(stage.machine.clock_ms, "default", lease.id))
     stage.driver.release(lease.id)
-    assert stage.find("source").is_copied
+    assert stage.find(source.name).is_copied
     await stage.settle()
     await upload(stage, rows, photos)
     await stage.settle()
