@@ -16,7 +16,7 @@ SPARED = "spared"
 """What people read for the outcome `kept` with the cause `referenced`, which makes nothing permanent."""
 SPARED_MEANS = (
     "A spared file was left in its place at that time, or brought back to it. It is not permanent, and may have been"
-    " deleted since."
+    " deleted since; `resource explain` with its path says what became of it."
 )
 LIMITED_BY_GRANT = "Resources that your grant does not cover were left out."
 

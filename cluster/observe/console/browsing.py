@@ -94,6 +94,7 @@ async def resources(visit: Visit) -> Context:
         "found": found,
         "kept": kept if shows_keeps else None,
         "owners": owners,
+        "is_location": is_location(query),
         "unsearched": files.unsearched,
         "asked_max": EXACT_LOOKUP_NAMESPACES_MAX,
     }
