@@ -16,7 +16,8 @@ from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT
 from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
-from garbagetruck.cluster.observe.console.pages import STATES, list_cleanup_problems, list_overdue_cleanups
+from garbagetruck.cluster.observe.console.pages import STATES
+from garbagetruck.cluster.observe.console.problems import list_cleanup_problems, list_overdue_cleanups
 from garbagetruck.cluster.observe.console.rendering import build_resource_url
 from garbagetruck.cluster.observe.console.visit import (
     GLANCE_ROWS_MAX,

@@ -16,6 +16,7 @@ from tests.support.console import GRANTS, HOSTILE, MARKUP, TOKENS
 from tests.support.history import NOON_MS, Recorded, row
 from tests.support.orphans import FILE, claim, orphan
 from tests.unit.api.stand import closed
+from tests.unit.cli.running import fields, output_of
 from tests.unit.observe.site import served
 
 DRAWN = "gt0abcdefghijklm.pdf"
@@ -214,3 +215,58 @@ async def test_program_has_its_own_line_until_after_the_deletion(site):
     assert line in (await site.get("/cleanups")).body
     delete(site, "a")
     assert line in (await site.get("/history")).body
+
+
+ENDINGS = {
+    "deleted": ("deleted", "released"),
+    "already_gone": ("already_gone", "expired"),
+    "unreported": ("unreported", ""),
+    "settled": ("settled", "finished"),
+    "abandoned": ("abandoned", "discarded"),
+    "kept": ("kept", "kept"),
+    "old": ("kept", ""),
+    "outlives": ("kept", "dropped"),
+    "spared": ("kept", "referenced"),
+}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "expected"),
+    [
+        ("deleted", {"deleted", "unreported"}),
+        ("already_gone", {"already_gone", "unreported"}),
+        ("unreported", {"unreported"}),
+        ("settled", {"settled"}),
+        ("abandoned", {"abandoned"}),
+        ("kept", {"kept", "old", "outlives"}),
+        ("spared", {"spared"}),
+    ],
+)
+async def test_i13_each_outcome_has_a_filter(site, recorded, outcome, expected):
+    await recorded.add(*(row(name, outcome=how, cause=why) for name, (how, why) in ENDINGS.items()))
+    page = await site.get(f"/history?outcome={outcome}")
+    assert set(names(page)) == expected
+    assert [each["value"] for each in page.tags if "selected" in each] == [outcome]
+    printed = (await fields(site.api, f"cleanup history --outcome {outcome}"))["cleanups"]
+    assert {each["resource"] for each in printed} == expected | ({"spared"} if outcome == "kept" else set())
+
+
+async def test_i13_a_spared_file_is_not_called_kept(site, recorded):
+    await recorded.add(row("a", outcome="kept", cause="referenced", reason="a row refers to the file in photos.key"))
+    page = await site.get("/history")
+    assert "may have been deleted since" in page.text
+    assert "badge good" not in page.body.partition("<tbody>")[2]
+    for said in page.text, await output_of(site.api, "cleanup history"):
+        assert "spared" in said
+        assert "at that time: a row refers to the file" in said
+    (stored,) = (await fields(site.api, "cleanup history"))["cleanups"]
+    assert (stored["outcome"], stored["reason"]) == ("kept", "a row refers to the file in photos.key")
+
+
+async def test_recent_deletions_are_filtered_by_the_outcomes_that_they_have(site):
+    await orphan(site.api, "a", "a")
+    delete(site, "a")
+    assert names(await site.get("/history?outcome=deleted")) == ["a"]
+    assert names(await site.get("/history?outcome=settled")) == []
+    assert "only the history has this one" in (await site.get("/history?outcome=spared")).text
+    assert "Outcome: must be one of" in (await site.get("/history?outcome=x")).text
