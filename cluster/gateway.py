@@ -228,6 +228,18 @@ class CleanupResolver(Protocol):
         del handler, parameters, namespace, limit
         return None
 
+    def list_keepers(self) -> Mapping[str, str]:
+        """Return the handlers that may keep a resource, each with who decides that, in words such as "a query"."""
+        return {}
+
+    async def find_reason_to_keep(self, cleanup: CleanupSpec) -> str | None:
+        """Return why the handler would keep the resource now, as for `keep_if`, or None. No worker is asked.
+
+        Raises `StoreUnavailable` if the handler cannot say. The caller sets a timeout.
+        """
+        del cleanup
+        return None
+
 
 class WorkerRefused(Exception):
     """The leader rejects a worker's request.

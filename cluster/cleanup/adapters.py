@@ -205,6 +205,34 @@ class RegistryResolver(CleanupResolver):
         with self._searching(handler):
             return await finder.list_traces(parameters, namespace, limit)
 
+    @override
+    def list_keepers(self) -> Mapping[str, str]:
+        keepers = {}
+        for each in self._registry.handlers:
+            handler = each.handler.inner if isinstance(each.handler, Retirable) else each.handler
+            if isinstance(handler, SqlHandler):
+                if handler.has_keep_if:
+                    keepers[each.settings.name] = "a query"
+            elif each.may_keep({}) is not False:
+                keepers[each.settings.name] = "a worker" if isinstance(handler, WorkerHandler) else "a handler"
+        return keepers
+
+    @override
+    async def find_reason_to_keep(self, cleanup: CleanupSpec) -> str | None:
+        parameters = dict(cleanup.parameters)
+        if self.has_workers(cleanup.handler) or not self.may_keep(cleanup.handler, parameters):
+            return None
+        handler = self._get_enabled_handler(cleanup.handler)
+        try:
+            await observe_one(handler, ObserveCall(parameters=parameters, witness=None))
+        except Keep as keep:
+            return str(keep)
+        except NotYet:
+            return None
+        except Exception as error:  # A plug-in may raise anything.
+            raise StoreUnavailable(str(error)) from error
+        return None
+
     @contextmanager
     def _searching(self, handler: str) -> Iterator[None]:
         """Raise `StoreUnavailable` if the handler is disabled, or if its search in the block fails."""
