@@ -14,6 +14,7 @@ from azure.storage.blob import ContainerClient
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.shared import SHARED
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from tests.cluster_fixtures.local import ready_node
 from tests.cluster_fixtures.ports import free_base_port
@@ -52,7 +53,9 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("azure")
     with ExitStack() as stack:
         azurite = stack.enter_context(AzuriteServer(folder / "azurite"))
-        media = stack.enter_context(ContainerClient.from_connection_string(azurite.connection_string, "media"))
+        media = stack.enter_context(
+            ContainerClient.from_connection_string(azurite.connection_string, "media", api_version=API_VERSION)
+        )
         media.create_container()
         declaration = PHOTOS | {"place": PLACE, "undo_window": "4s", "irreversible": True}  # Azurite has no undo
         database = asyncio.run(create_database(stack.enter_context(postgres_server()), {"photos": declaration}))
@@ -78,7 +81,7 @@ def write(site, key):
 
 
 def exists(site, key):
-    return any(site.media.list_blob_names(name_starts_with=key))
+    return any(site.media.list_blob_names(name_starts_with=key, response_format="xml"))
 
 
 def goes(site, key):
@@ -201,7 +204,7 @@ def test_i20_erase_leaves_neither_the_blob_nor_its_snapshots(site, app, standing
             made.keep() if standing == "kept" else made.hand_over("7d")
     site.media.get_blob_client(key).create_snapshot()
     app.erase(f"az://media/{key}", reason="request 4711")
-    assert [*site.media.list_blobs(name_starts_with=key, include=["snapshots"])] == []
+    assert [*site.media.list_blobs(name_starts_with=key, include=["snapshots"], response_format="xml")] == []
 
 
 @pytest.mark.long

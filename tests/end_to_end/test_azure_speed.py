@@ -20,6 +20,7 @@ import garbagetruck
 from garbagetruck import Cleanup, LeaseRequest
 from garbagetruck.client import CleanupSettings
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from tests.cluster_fixtures.local import steady_cluster
 from tests.integration.cleanup.azure_server import ACCOUNT, ACCOUNT_KEY, AzuriteServer
 from tests.support.azure import write_handlers
@@ -44,7 +45,9 @@ def server(tmp_path):
 
 @pytest.fixture
 def container(server):
-    with ContainerClient.from_connection_string(server.connection_string, "media") as container:
+    with ContainerClient.from_connection_string(
+        server.connection_string, "media", api_version=API_VERSION
+    ) as container:
         container.create_container()
         yield container
 
@@ -70,7 +73,7 @@ async def new_blobs(container):
     async with aiohttp.ClientSession(headers={"x-ms-blob-type": "BlockBlob"}, raise_for_status=True) as http:
         await asyncio.gather(*(upload(http, KEYS[first::UPLOADS_AT_ONCE]) for first in range(UPLOADS_AT_ONCE)))
     yield
-    assert not list(container.list_blob_names())
+    assert not list(container.list_blob_names(response_format="xml"))
 
 
 async def rate_of_library(container, delete):

@@ -51,7 +51,7 @@ from garbagetruck.cluster.handlers.azure.errors import (
     HierarchicalError,
     classify_answer,
 )
-from garbagetruck.cluster.handlers.azure.listing import RETRY_DELAY_S, describe_blob
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION, RETRY_DELAY_S, describe_blob
 from garbagetruck.cluster.handlers.http import send_once
 from garbagetruck.cluster.handlers.services import format_response_excerpt, retry_after_s
 
@@ -93,7 +93,13 @@ class Connection:
             retry = LinearRetry(RETRY_DELAY_S, self._retries, random_jitter_range=0)
             for name in self._names:
                 self._clients[name] = ContainerClient(
-                    self._account.url, name, credential, transport=transport, retry_policy=retry, permit_redirects=False
+                    self._account.url,
+                    name,
+                    credential,
+                    api_version=API_VERSION,
+                    transport=transport,
+                    retry_policy=retry,
+                    permit_redirects=False,
                 )
             self._opened = opened.pop_all()
         return self

@@ -31,6 +31,11 @@ if TYPE_CHECKING:
     from azure.storage.blob import BlobProperties, ContainerClient
 
 BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
+API_VERSION = "2021-12-02"
+"""The version of Azure's API that every request names. The library's default may be newer than the service.
+
+It is the first that knows the cold tier. Everything else that we use is older.
+"""
 RETRIES_MAX = 3
 RETRY_DELAY_S = 1
 """With the library's own delays, a wrong address would take over a minute to report."""
@@ -58,6 +63,7 @@ def open_lister(bucket: str, endpoint_url: str) -> Lister:
         account.url,
         bucket,
         credential,
+        api_version=API_VERSION,
         connection_timeout=CONNECT_TIMEOUT_S,
         retry_policy=LinearRetry(RETRY_DELAY_S, RETRIES_MAX, random_jitter_range=0),
         permit_redirects=False,

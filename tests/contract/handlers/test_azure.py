@@ -9,6 +9,7 @@ import pytest
 from azure.core.exceptions import ResourceNotFoundError
 from azure.storage.blob import AccessPolicy, ContainerClient, generate_container_sas
 
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.testing.conformance import HandlerTests
 from tests.contract.handlers.rigs import RemoteRig
 from tests.integration.cleanup.azure_server import ACCOUNT, ACCOUNT_KEY, AzuriteServer
@@ -67,7 +68,9 @@ class TestAzure(HandlerTests):
     @pytest.fixture(params=[True, False], ids=["batches", "one by one"])
     def rig(self, request, servers, azurite):
         name = f"t{secrets.token_hex(6)}"
-        with ContainerClient.from_connection_string(azurite.connection_string, name, retry_total=0) as container:
+        with ContainerClient.from_connection_string(
+            azurite.connection_string, name, retry_total=0, api_version=API_VERSION
+        ) as container:
             rig = AzureRig(servers, azurite, container)
             rig.uses_batches = request.param
             yield rig

@@ -27,5 +27,5 @@ class AzuriteServer(S3Server):
         self.url = f"http://{HOST}:{port}"
         command = [programs.program("node"), programs.node_modules("azurite") / ".bin/azurite-blob"]
         command += [f"--blobHost={HOST}", f"--blobPort={port}", "--inMemoryPersistence", "--disableTelemetry"]
-        command += ["--skipApiVersionCheck", "--silent"]  # the library may be newer than Azurite
+        command += ["--silent"]
         return command, {"AZURITE_ACCOUNTS": f"{ACCOUNT}:{ACCOUNT_KEY}"}

@@ -17,6 +17,7 @@ from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.scan.bucket import open_bucket
 from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cluster.handlers.azure import listing as azure_listing
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.cluster.handlers.listing import import_listing_module
 from garbagetruck.survey.places import bucket as listing
 from tests.integration.cleanup.azure_server import ACCOUNT, ACCOUNT_KEY, AzuriteServer, connection_string
@@ -48,7 +49,9 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def container(server):
-    with ContainerClient.from_connection_string(server.connection_string, secrets.token_hex(8)) as container:
+    with ContainerClient.from_connection_string(
+        server.connection_string, secrets.token_hex(8), api_version=API_VERSION
+    ) as container:
         container.create_container()
         yield container
 

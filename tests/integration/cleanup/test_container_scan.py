@@ -13,6 +13,7 @@ from azure.storage.blob import BlobServiceClient
 
 from garbagetruck import Cleanup, connect_sync
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.testing import Cluster
 from tests.integration.cleanup.azure_server import ACCOUNT, ACCOUNT_KEY, AzuriteServer
 from tests.integration.cleanup.s3_server import MinioServer
@@ -47,7 +48,9 @@ class World:
         self.truck = stack.enter_context(connect_sync(self.cluster.endpoints))
 
     def _create(self, connection_string, name):
-        account = self.stack.enter_context(BlobServiceClient.from_connection_string(connection_string))
+        account = self.stack.enter_context(
+            BlobServiceClient.from_connection_string(connection_string, api_version=API_VERSION)
+        )
         return account.create_container(name)
 
     def write(self, *keys):
@@ -61,12 +64,15 @@ class World:
         return command("scan", *flags, "--", "cat", used)
 
     def import_and_list_deleted(self):
-        before, other = set(self.media.list_blob_names()), set(self.other.list_blob_names())
+        before, other = (
+            set(self.media.list_blob_names(response_format="xml")),
+            set(self.other.list_blob_names(response_format="xml")),
+        )
         imported = command("resource", "import", self.file)
         assert imported.returncode == 0, imported.stderr
         self.cluster.advance("3d")
-        assert set(self.other.list_blob_names()) == other
-        return before - set(self.media.list_blob_names())
+        assert set(self.other.list_blob_names(response_format="xml")) == other
+        return before - set(self.media.list_blob_names(response_format="xml"))
 
 
 @pytest.fixture
@@ -178,4 +184,4 @@ def test_i1_blob_that_is_used_after_the_import_stays(world):
         blob.keep()
 
     world.cluster.advance("3d")
-    assert list(world.media.list_blob_names()) == ["up/late.jpg"]
+    assert list(world.media.list_blob_names(response_format="xml")) == ["up/late.jpg"]

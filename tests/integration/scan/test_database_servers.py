@@ -11,6 +11,7 @@ import pytest
 from azure.storage.blob import BlobServiceClient
 
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.storage.embedded.server import HOST, EmbeddedPostgres
 from garbagetruck.survey.places.folder import FolderPlace
 from tests import programs
@@ -97,12 +98,12 @@ def test_only_the_unexplained_blob_of_azure_is_deleted(site, tmp_path, monkeypat
     forget_account(monkeypatch)
     with AzuriteServer(tmp_path / "azurite") as server:
         monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", server.connection_string)
-        with BlobServiceClient.from_connection_string(server.connection_string) as account:
+        with BlobServiceClient.from_connection_string(server.connection_string, api_version=API_VERSION) as account:
             media = account.create_container("media")
             for key in KEYS:
                 media.upload_blob(key, b"x")
             secret = {"env": "AZURE_STORAGE_CONNECTION_STRING"}
             site.cluster.handle("blobs", kind="azure", containers={"media": ["up/"]}, connection_string=secret)
             scan_and_import(site, "az://media/up", "blobs,container=media:key={key}")
-            left = set(media.list_blob_names())
+            left = set(media.list_blob_names(response_format="xml"))
     assert set(KEYS) - left == {LOST_KEY}

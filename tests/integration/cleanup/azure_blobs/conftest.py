@@ -5,6 +5,7 @@ import secrets
 import pytest
 from azure.storage.blob.aio import BlobServiceClient
 
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from tests.integration.cleanup.azure_blobs.attempts import handler_of, started
 from tests.integration.cleanup.azure_blobs.stand_in import CONTAINER, StandIn
 from tests.integration.cleanup.azure_server import AzuriteServer, connection_string
@@ -19,7 +20,9 @@ def azurite(tmp_path_factory):
 @pytest.fixture
 async def container(azurite):
     """A container of the test's own in Azurite."""
-    async with BlobServiceClient.from_connection_string(azurite.connection_string, retry_total=0) as service:
+    async with BlobServiceClient.from_connection_string(
+        azurite.connection_string, retry_total=0, api_version=API_VERSION
+    ) as service:
         yield await service.create_container(f"t{secrets.token_hex(6)}")
 
 

@@ -15,6 +15,8 @@ from yarl import URL
 
 from tests.integration.cleanup.azure_server import ACCOUNT
 
+NEWEST_API_VERSION = "2021-12-02"
+"""The stand-in is a service that is older than the library, and as old as the manual allows."""
 CONTAINER = "media"
 RETENTION_DAYS = 6
 WRITTEN_S = 1_700_000_000
@@ -86,6 +88,9 @@ class StandIn:
 
     async def _answer(self, request):
         self.requests.append(request)
+        if request.headers.get("x-ms-version", "") > NEWEST_API_VERSION:
+            status, headers = refusal(400, "InvalidHeaderValue")
+            return web.Response(status=status, headers=headers)
         if self.intercept and (answer := await self.intercept(request)) is not None:
             return answer
         if request.query.get("comp") == "batch":

@@ -21,7 +21,10 @@ async def put(container, *keys, data=b"bytes"):
 
 
 async def names_in(container):
-    return [each.name async for each in container.list_blobs(include=["snapshots", "uncommittedblobs"])]
+    return [
+        each.name
+        async for each in container.list_blobs(include=["snapshots", "uncommittedblobs"], response_format="xml")
+    ]
 
 
 def signed(azurite, container, permission):

@@ -62,7 +62,7 @@ async def test_i19_account_without_an_undo_deletes_only_what_is_irreversible(con
     await container.upload_blob("tmp/up/a", b"x")
     assert "irreversible" in await real.undo_problem()
     assert (await real.delete("a")).verdict is Verdict.ACCEPTED
-    assert [each async for each in container.list_blob_names()] == ["tmp/up/a"]
+    assert [each async for each in container.list_blob_names(response_format="xml")] == ["tmp/up/a"]
     assert (await real.delete("a", needs_undo=False)).verdict is Verdict.DONE
     assert await real.copies() == []
 
