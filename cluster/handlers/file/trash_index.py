@@ -12,6 +12,7 @@ This module does not deal with namespaces, and changes no entry.
 """
 
 import asyncio
+import hashlib
 import math
 import os
 import time
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from garbagetruck.base.nfs import get_remote_fs_type
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
@@ -39,6 +41,11 @@ SETTLE_S = 2.5
 """How long a shard's timestamps must have been the same before they prove that it does not change.
 
 Two changes in quick succession may get the same timestamp. The coarsest file systems count in steps of two seconds.
+"""
+FINE_SETTLE_S = 0.03
+"""The same for timestamps with fractions of a second, which advance with the kernel's tick of at most 10 ms.
+
+Each purge changes a shard. With the longer time, each of many erasures would list most of the trash again.
 """
 IDLE_S_MAX = 120.0
 """How long an unused index stays in memory. It needs about 250 bytes for each entry."""
@@ -62,6 +69,8 @@ class _Listing:
     """When a search first saw this stamp, on the monotonic clock."""
     is_settled: bool
     """True if the listing is valid for as long as the shard has this stamp."""
+    names_digest: bytes
+    """Tells whether a later listing has the same names, which then need not be looked at one by one."""
     by_path: Sequence[tuple[str, str]]
     """The original path and the name of each entry, and of each note whose entry has left. It is sorted."""
     pathless: Sequence[str]
@@ -181,19 +190,35 @@ class _Search:
                 self.found.append(known)
                 return
             stamp_seen_s = known.stamp_seen_s
-        known_paths = {} if known is None else {each: path for path, each in known.by_path}
         with trash.shard(name) as shard:
-            paths = {each: known_paths.get(each) or _read_path(shard, each) for each in _list_items(shard)}
-        pathless = _list_pathless_entries(paths)
+            names = shard.list_names()
+            digest = hashlib.blake2b(os.fsencode("/".join(names))).digest()
+            if known is not None and known.names_digest == digest and not known.pathless:
+                by_path, pathless = known.by_path, known.pathless
+            else:
+                by_path, pathless = _read_paths(shard, names, known)
         listing = _Listing(
             stamp=stamp,
             stamp_seen_s=stamp_seen_s,
-            is_settled=has_true_times and not pathless and now_s - stamp_seen_s >= SETTLE_S,
-            by_path=sorted((path, each) for each, path in paths.items() if path),
+            is_settled=has_true_times and not pathless and now_s - stamp_seen_s >= _choose_settle_s(status),
+            names_digest=digest,
+            by_path=by_path,
             pathless=pathless,
         )
         self._known[name] = listing
         self.found.append(listing)
+
+
+def _choose_settle_s(status: os.stat_result) -> float:
+    has_fractions = status.st_mtime_ns % NS_PER_S and status.st_ctime_ns % NS_PER_S
+    return FINE_SETTLE_S if has_fractions else SETTLE_S
+
+
+def _read_paths(shard: Shard, names: list[str], known: _Listing | None) -> tuple[list[tuple[str, str]], list[str]]:
+    """Return the fields `by_path` and `pathless` of a listing with these names. Only new notes are read."""
+    known_paths = {} if known is None else {each: path for path, each in known.by_path}
+    paths = {each: known_paths.get(each) or _read_path(shard, each) for each in _select_items(names)}
+    return sorted((path, each) for each, path in paths.items() if path), _list_pathless_entries(paths)
 
 
 def is_note_name(name: str) -> bool:
@@ -201,9 +226,9 @@ def is_note_name(name: str) -> bool:
     return name.partition(".")[2] in ("", RESTORED)
 
 
-def _list_items(shard: Shard) -> list[str]:
+def _select_items(listed: list[str]) -> list[str]:
     """Return the names of a shard's entries, and of the notes that have no entry."""
-    names = list(filter(NAME.fullmatch, shard.list_names()))
+    names = list(filter(NAME.fullmatch, listed))
     entries = [each for each in names if not is_note_name(each)]
     keys_with_entries = {each.partition(".")[0] for each in entries}
     return entries + [each for each in names if each.partition(".")[0] not in keys_with_entries]

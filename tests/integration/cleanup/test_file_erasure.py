@@ -9,6 +9,7 @@ import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -373,7 +374,7 @@ def public_root():
 @needs_root
 @pytest.mark.parametrize("closed", ["", "/??", "/??/*.*"], ids=["trash", "shard", "trashed-folder"])
 async def test_i20_an_unreadable_trash_is_no_success(public_root, monkeypatch, closed):
-    monkeypatch.setattr(trash_index, "SETTLE_S", 0)
+    monkeypatch.setattr(trash_index, "FINE_SETTLE_S", 0)
     with as_user(NODE):
         async with file_handler(public_root, trash="7d", directories=True) as leader:
             await throw(leader, public_root, "a", "b")
@@ -444,18 +445,30 @@ async def test_a_batch_shares_its_searches(root, leader, monkeypatch):
 async def test_only_changed_shards_are_listed_again(root, leader, monkeypatch):
     for number in range(20):
         await throw(leader, root, str(number))
+    monkeypatch.setattr(trash_index, "FINE_SETTLE_S", 1_000)
     listings = count_calls(monkeypatch, trash.Shard, "list_names")
     await find(leader, "new")
     await find(leader, "new")
     shards = len(list(root.glob(f"{trash.TRASH}/??")))
     assert len(listings) == 2 * shards, "a time that is so recent proves nothing"
-    monkeypatch.setattr(trash_index, "SETTLE_S", 0)
+    monkeypatch.setattr(trash_index, "FINE_SETTLE_S", 0)
     await find(leader, "new")
     wait_for_a_new_timestamp()
     listings.clear()
     await throw(leader, root, "new")
     assert await find(leader, "new") == Traces(trash_copies=1)
     assert len(listings) == 1
+
+
+@pytest.mark.parametrize(("fraction_ns", "listed"), [(1, 2), (0, 3)], ids=["fine", "whole seconds"])
+async def test_i20_a_shard_settles_soon_only_if_its_times_are_fine(root, leader, monkeypatch, fraction_ns, listed):
+    shard = note_of(root, await throw(leader, root, "42")).parent
+    os.utime(shard, ns=(0, 1_700_000_000 * 10**9 + fraction_ns))
+    listings = count_calls(monkeypatch, trash.Shard, "list_names")
+    for now_s in (0.0, 0.1, 0.2):
+        monkeypatch.setattr(trash_index, "time", SimpleNamespace(monotonic=lambda at_s=now_s: at_s))
+        assert await find(leader, "42") == Traces(trash_copies=1)
+    assert len(listings) == listed
 
 
 async def test_a_large_copy_goes_over_several_attempts(root, leader, monkeypatch):
