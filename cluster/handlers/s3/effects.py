@@ -25,6 +25,11 @@ _ETAG = Need[Table](
     because='only fence = "etag" is tested with it',
     remedy="remove it",
 )
+_HMAC_KEY = Need[Table](
+    is_met=lambda table: table.get("ambient_credentials") != "google",
+    because="with Google's own credentials, the handler asks Google for soft-deleted copies",
+    remedy="remove it",
+)
 _HOST_NAME = Need[Table](
     is_met=lambda table: not _has_numeric_host(table),
     because="`endpoint_url` has an IP address, in front of which no bucket can stand",
@@ -46,6 +51,7 @@ OPTIONS: OptionNeeds = {
     "store": ALWAYS,
     "uploads": ALWAYS,
     "probe_object": [_ETAG],
+    "soft_delete": [_HMAC_KEY],
     "objects_max": ALWAYS,
     "connect_timeout": ALWAYS,
     "answer_timeout": ALWAYS,

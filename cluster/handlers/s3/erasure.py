@@ -6,6 +6,7 @@ delete as an ordinary cleanup does, and it then needs no right to versions.
 Invariants:
 
 - Success is reported only after a complete listing, made after the last deletion, has shown nothing.
+- At Google, that includes the listing of soft-deleted copies, for which the erasure waits.
 - A bucket counts as having no versions only if the store says so. A denied request proves nothing.
 - Everything whose deletion is requested is part of the identity that the claim committed. That identity is marked as
   unfenced unless each deletion names an id that no later write can get (I1, I5).
@@ -41,13 +42,15 @@ from garbagetruck.cluster.handlers.s3.looks import Looks
 from garbagetruck.cluster.handlers.s3.options import Fence, Place, S3Options
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import Contents, Removal, fail_if_still_listed
+from garbagetruck.cluster.handlers.s3.soft_delete import SoftDeleted, SoftDeletes, build_wait
 from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
+SOFT_DELETED_MAX = 1_000
+"""How many soft-deleted copies of one target are read, to count them and to find the end of the wait."""
 VERSIONS_LISTED_MAX = 200_000
 """How many versions the listing of a prefix may have beyond one for each key."""
 
-SOFT_DELETE_MAY_REMAIN = "Google keeps a soft-deleted copy for some days, unless the bucket has soft delete turned off"
 UPLOAD_MAY_BE_COMPLETE = (
     "the upload is gone, but its key has an object, which it may have become and which was not deleted; cancel this "
     "erasure. To erase that object, let this resource be cleaned, then erase:"
@@ -95,14 +98,17 @@ class Eraser:
         self._ordinary = ordinary
         self._by_version = Deleter.build(connection, Store(connection, "version"), options)
         self._by_generation = Deleter.build(connection, GenerationStore(connection), options)
+        self._soft_deletes = SoftDeletes(connection, options)
         self._find_fence_problem = find_fence_problem
 
     async def observe(self, place: Place, has_existed: Callable[[], bool]) -> Observation:
-        """Observe all that is left of a target. Raise `NotYet` while locks keep it.
+        """Observe all that is left of a target. Raise `NotYet` while locks or soft delete keep it.
 
         Raise `ObservationError` for a key that was only ever used as a prefix.
         """
         deleter, listing = await self._list(place)
+        if listing.is_empty and (copies := await self._find_soft_deleted(deleter, place)):
+            raise build_wait(copies)
         if listing.is_empty and not (place.is_prefix or place.upload_id):
             below = Place(place.bucket, f"{place.key}/")
             if await self._has_data(below) and not has_existed():
@@ -130,27 +136,33 @@ class Eraser:
         if (identity := _identify(listing)) != call.identity:
             return build_identity_changed_error(call.identity, identity).result(untouched=True)
         if listing.is_empty:
-            return self._add_note(deleter, CleanupResult(Verdict.ALREADY_GONE, removed_bytes=0))
+            if copies := await self._find_soft_deleted(deleter, place):
+                wait = build_wait(copies)
+                return CleanupResult.accepted(str(wait), again_in_s=wait.again_in_s, put_off=True, untouched=True)
+            return CleanupResult(Verdict.ALREADY_GONE, removed_bytes=0)
         needs_fence = listing.found and deleter is self._ordinary
         if needs_fence and (problem := await self._find_fence_problem(place)) is not None:
             return CleanupResult.failed(problem, untouched=True)
         removal = Removal(deleter.store, deleter.batch_requests, deleter.locks, place, call)
         result = await removal.run(listing, by_version=deleter.fence == "version")
         if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
-            result = await self._verify(listing) or self._add_note(deleter, result)
+            result = await self._verify(listing) or result
             if result.verdict is Verdict.FAILED:
                 return result  # no freed size is reported, because objects that the store "deleted" are still listed
         return replace(result, removed_bytes=removal.removed_bytes)
 
     async def find_traces(self, place: Place) -> Traces:
         """Return what the bucket has of a target. Objects below a key are no trace of that key."""
-        _, listing = await self._list(place)
+        deleter, listing = await self._list(place)
         current = [each for each in listing.found if each.is_latest and not each.is_marker]
+        # What is there can be deleted even if soft-deleted copies are hidden. Only "no trace" would be a guess.
+        skips_hidden = deleter is self._by_generation and self._soft_deletes.are_hidden and not listing.is_empty
+        copies = [] if skips_hidden else await self._find_soft_deleted(deleter, place)
         return Traces(
             exists=bool(current),
             is_folder=place.is_prefix,
-            versions=len(listing.found) - len(current) + len(listing.uploads),
-            is_partial=not listing.is_complete,
+            versions=len(listing.found) - len(current) + len(listing.uploads) + len(copies),
+            is_partial=not listing.is_complete or skips_hidden or len(copies) >= SOFT_DELETED_MAX,
         )
 
     async def list_traces(self, prefix: Place, limit: int) -> dict[str, Traces]:
@@ -159,26 +171,31 @@ class Eraser:
         A key may have many versions, so a second, longer listing follows if the first has ended too early.
         """
         for entries_max in (limit + 1, limit + VERSIONS_LISTED_MAX):
-            _, contents = await self._list(prefix, entries_max)
+            deleter, contents = await self._list(prefix, entries_max)
+            copies = await self._find_soft_deleted(deleter, prefix, entries_max)
             listing = TraceListing(limit)
             for each in contents.found:
                 listing.extend(sight_key(prefix.key, each.key, is_current=each.is_latest and not each.is_marker))
-            for upload in contents.uploads:
-                listing.extend(sight_key(prefix.key, upload.key, is_current=False))
-            if contents.is_complete or listing.is_full:
+            for key in [each.key for each in contents.uploads] + [each.key for each in copies]:
+                listing.extend(sight_key(prefix.key, key, is_current=False))
+            if listing.is_full or (contents.is_complete and len(copies) < entries_max):
                 return listing.traces
         problem = f"{_format_url(prefix)} has more old versions than the {VERSIONS_LISTED_MAX} that can be listed"
         raise ObservationError(f"{problem}; erase narrower prefixes", retryable=False, of_target=True)
 
     async def _has_data(self, place: Place) -> bool:
-        """Return True if a key or prefix may have an object or an old version."""
-        _, listing = await self._list(place)
-        return any(not each.is_marker for each in listing.found) or not listing.is_complete
+        """Return True if a key or prefix may have an object, an old version or a soft-deleted copy."""
+        deleter, listing = await self._list(place)
+        if any(not each.is_marker for each in listing.found) or not listing.is_complete:
+            return True
+        return bool(await self._find_soft_deleted(deleter, place))
 
     async def _verify(self, removed: Contents) -> CleanupResult | None:
         """List a target again after its deletions. Return None if nothing is left, and otherwise the result."""
         try:
-            _, left = await self._list(removed.place)
+            deleter, left = await self._list(removed.place)
+            if left.is_empty and await self._find_soft_deleted(deleter, removed.place):
+                return CleanupResult.goes_on("what was listed has been deleted, but Google keeps soft-deleted copies")
         except StoreError as error:
             return CleanupResult.goes_on(f"what was listed has been deleted, but listing it again failed: {error}")
         if left.is_empty:
@@ -186,8 +203,10 @@ class Eraser:
         failure = fail_if_still_listed(removed, left.found, left.uploads)
         return failure or CleanupResult.goes_on("what was listed has been deleted, but the store now lists more")
 
-    def _add_note(self, deleter: Deleter, success: CleanupResult) -> CleanupResult:
-        return replace(success, error=SOFT_DELETE_MAY_REMAIN) if deleter is self._by_generation else success
+    async def _find_soft_deleted(
+        self, deleter: Deleter, place: Place, limit: int = SOFT_DELETED_MAX
+    ) -> list[SoftDeleted]:
+        return await self._soft_deletes.find(place, limit) if deleter is self._by_generation else []
 
     async def _list(self, place: Place, limit: int | None = None) -> tuple[Deleter, Contents]:
         """List what is left of a target, up to `limit` or `objects_max`, and return it with the means to delete it."""
@@ -217,7 +236,7 @@ class Eraser:
     async def _choose_deleter(self, place: Place) -> Deleter:
         if place.upload_id:
             return self._ordinary
-        if self._options.fence == "gcs" or self._ordinary.store.is_google:
+        if self._options.is_for_google or self._ordinary.store.is_google:
             return self._by_generation
         if self._options.fence == "version" or await self._may_have_versions(place):
             return self._by_version

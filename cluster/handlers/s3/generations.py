@@ -37,18 +37,33 @@ class GenerationStore(Store):
     async def find_under_prefix(
         self, bucket: str, prefix: str, limit: int, *, confirm: bool
     ) -> tuple[list[ObjectVersion], bool]:
-        """Return the generations on the first page of a listing, and whether there may be more."""
-        await self.yield_to_event_loop()
+        """Return up to `limit` generations, and whether there may be more."""
+        found: list[ObjectVersion] = []
         arguments = {"prefix": prefix, "max-keys": str(min(limit, PAGE_MAX))}
-        page = await self._connection.request(_LISTING, bucket, "", arguments)
-        require_bucket_name_in_listing(_LISTING, page)
-        found = check_keys_have_prefix(prefix, _LISTING, _parse_generations(page))
-        return found[:limit], len(found) > limit or page.fields.get("IsTruncated") == "true"
+        while True:
+            await self.yield_to_event_loop()
+            page = await self._connection.request(_LISTING, bucket, "", arguments)
+            require_bucket_name_in_listing(_LISTING, page)
+            listed = check_keys_have_prefix(prefix, _LISTING, _parse_generations(page))
+            has_more = page.fields.get("IsTruncated") == "true"
+            if has_more and (not listed or listed[-1:] == found[-1:]):  # The listing does not advance.
+                return found, True
+            found += listed
+            if not has_more or len(found) >= limit:
+                return found[:limit], has_more or len(found) > limit
+            arguments |= _build_markers(page, listed[-1])
 
     @override
     async def delete(self, bucket: str, found: ObjectVersion) -> Deletion:
         answer = await self.send_delete_request("delete_object", bucket, found.key, {"generation": found.version_id})
         return Deletion.MISSING if answer is None else Deletion.REMOVED
+
+
+def _build_markers(page: Answer, last: ObjectVersion) -> Fields:
+    """Return the arguments that continue a listing after `last`, in the format that the page has."""
+    if "NextKeyMarker" in page.fields:
+        return {"key-marker": last.key, "version-id-marker": last.version_id}
+    return {"marker": last.key, "generation-marker": last.version_id}
 
 
 def _parse_generations(page: Answer) -> list[ObjectVersion]:

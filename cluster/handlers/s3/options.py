@@ -114,6 +114,8 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """Whether cleanups also abort unfinished multipart uploads. Turn this off for stores that cannot list them."""
     probe_object: bool = False
     """Whether the handler may write and delete an empty object, to test whether the store enforces `If-Match`."""
+    soft_delete: bool = True
+    """Whether Google's buckets may have soft delete. It matters only with an HMAC key, to which Google does not say."""
     objects_max: int = 1_000
     """The maximum number of objects, and of uploads, that one attempt removes under a prefix.
 

@@ -7,7 +7,7 @@ from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from tests.integration.cleanup.vendor_stores import Amazon, Google
+from tests.integration.cleanup.vendor_stores import Amazon, Google, VersionedGoogle
 
 TOKEN_START = "ya29.hush-"
 FLAVOR = {"Metadata-Flavor": "Google"}
@@ -66,6 +66,46 @@ class GoogleWithTokens(Google):
             text = f"<Error><Code>AuthenticationRequired</Code><Message>{token} is not valid</Message></Error>"
             return web.Response(status=401, text=text)
         return await Amazon.answer(self, request)
+
+
+class GoogleWithSoftDelete(GoogleWithTokens, VersionedGoogle):
+    """It keeps each deleted generation, and lists those in its JSON API, which takes only a token."""
+
+    def __init__(self, issuer, *keys):
+        super().__init__(issuer, *keys)
+        self.has_soft_delete = True
+        self.soft_deleted = []
+        self.until = "2090-01-08T00:00:00.123Z"
+
+    async def answer(self, request):
+        if request.path != "/storage/v1/b/bucket/o":
+            return await super().answer(request)
+        assert request.headers["Authorization"].removeprefix("Bearer ") in self.issuer.issued
+        if (answer := self.intercept(request)) is not None:
+            return answer
+        if not self.has_soft_delete:
+            refusal = {"code": 400, "message": "Soft delete policy is required to list soft-deleted versions"}
+            return web.json_response({"error": refusal}, status=400)
+        return web.json_response(self.list_soft_deleted(request.query))
+
+    def list_soft_deleted(self, query):
+        """Google may end a page early, so each has one entry."""
+        assert query["softDeleted"] == "true"
+        keys = [key for key in sorted(self.soft_deleted) if key.startswith(query["prefix"])]
+        keys = [key for key in keys if "endOffset" not in query or key < query["endOffset"]]
+        at = int(query.get("pageToken", 0))
+        page = {"kind": "storage#objects"}
+        if keys:
+            page["items"] = [{"name": keys[at], "hardDeleteTime": self.until}]
+        if at + 1 < len(keys):
+            page["nextPageToken"] = str(at + 1)
+        return page
+
+    def delete(self, key, request):
+        if self.has_soft_delete:
+            self.soft_deleted.append(key)
+        delete = VersionedGoogle.delete if "generation" in request.query else Google.delete
+        return delete(self, key, request)
 
 
 def describe_service_account(url):

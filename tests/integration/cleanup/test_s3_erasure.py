@@ -22,7 +22,7 @@ from tests.integration.cleanup.stores import (
     count_requests,
     lockable_bucket,
 )
-from tests.integration.cleanup.vendor_stores import Amazon, Google, error
+from tests.integration.cleanup.vendor_stores import Amazon, VersionedGoogle, error
 
 KEY = HERE["key"]
 HELD = {"ObjectLockLegalHoldStatus": "ON"}
@@ -453,47 +453,12 @@ async def test_i20_versions_that_cannot_be_listed_are_not_called_erased(status):
     assert (result.verdict, result.untouched) == (Verdict.FAILED, True)
 
 
-class VersionedGoogle(Google):
-    """It lists and deletes generations that are no longer live, too."""
-
-    def __init__(self, *keys):
-        super().__init__(*keys)
-        self.older = {(key, next(self.generations)) for key in keys for _ in range(2)}
-
-    async def answer(self, request):
-        response = await super().answer(request)
-        response.headers["Server"] = "UploadServer"
-        return response
-
-    def listing(self, query):
-        if query.get("versions") != "true":
-            return super().listing(query)
-        stored = sorted(each for each in {*self.older, *self.objects.items()} if each[0].startswith(query["prefix"]))
-        size = int(query["max-keys"])
-        entries = "".join(
-            f"<Version>{Amazon.entry(self, key)}<Generation>{generation}</Generation>"
-            f"<IsLatest>{str(self.objects.get(key) == generation).lower()}</IsLatest></Version>"
-            for key, generation in stored[:size]
-        )
-        more = f"<IsTruncated>{str(len(stored) > size).lower()}</IsTruncated>"
-        return f"<ListBucketResult><Name>bucket</Name>{more}{entries}</ListBucketResult>"
-
-    def delete(self, key, request):
-        generation = int(request.query["generation"])
-        if self.objects.get(key) == generation:
-            del self.objects[key]
-        else:
-            self.older.remove((key, generation))
-        return web.Response(status=204)
-
-
 @TARGETS
 @pytest.mark.parametrize("fence", ["gcs", "none"])
 async def test_i20_google_keeps_no_generation(fence, parameters, key):
     store = VersionedGoogle(key, "tmp/420")
-    async with store.served() as bucket, bucket.handler(fence, objects_max=2) as handler:
+    async with store.served() as bucket, bucket.handler(fence, objects_max=2, soft_delete=False) as handler:
         await handler.probe()
         assert not await is_embargoed(handler, parameters)
         assert await erase(handler, parameters) == [Verdict.GOES_ON, Verdict.DONE]
-        assert "soft-deleted" in (await try_erasing(handler, parameters)).error
     assert (set(store.objects), [key for key, _ in store.older]) == ({"tmp/420"}, ["tmp/420"] * 2)

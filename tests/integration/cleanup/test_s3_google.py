@@ -9,21 +9,26 @@ import threading
 import time
 
 import pytest
+from aiohttp import web
 from google.auth.compute_engine import _metadata
 
 from garbagetruck.base.addresses import is_loopback
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError
+from garbagetruck.base.traces import Traces
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.s3 import google_tokens
+from garbagetruck.cluster.handlers.witnesses import TimedWait
 from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.cleanup.google_services import (
+    GoogleWithSoftDelete,
     GoogleWithTokens,
     Issuer,
     describe_external_account,
     describe_login,
     describe_service_account,
 )
+from tests.integration.cleanup.s3_erasing import erase, final_call, try_erasing
 from tests.integration.cleanup.stores import BELOW, HERE, attempt
-from tests.integration.cleanup.vendor_stores import Amazon, Google
+from tests.integration.cleanup.vendor_stores import Amazon, Google, VersionedGoogle
 from tests.support.aws import use_test_account
 from tests.support.waiting import eventually
 
@@ -287,3 +292,77 @@ async def test_given_keys_ask_no_metadata_service(issuer, monkeypatch, vendor, f
     async with vendor("tmp/42").served() as bucket, bucket.handler(fence) as handler:
         assert await attempt(handler) == CleanupResult.done()
     assert issuer.asked == []
+
+
+# -- soft delete ------------------------------------------------------------------------------------------------
+
+TARGETS = pytest.mark.parametrize(("target", "key"), [(HERE, "tmp/42"), (BELOW, "tmp/job/1")], ids=["key", "prefix"])
+
+
+@TARGETS
+@pytest.mark.parametrize("fence", ["gcs", "none"])
+async def test_i20_erasure_waits_for_soft_deleted_copies_under_any_leader(issuer, fence, target, key):
+    google = GoogleWithSoftDelete(issuer, key)
+    async with google.served() as bucket:
+        async with bucket.handler(fence, **AMBIENT) as first:
+            assert (await try_erasing(first, target)).verdict is Verdict.GOES_ON
+        assert (google.objects, google.older) == ({}, set())
+        async with bucket.handler(fence, **AMBIENT) as second:
+            with pytest.raises(TimedWait, match=f"soft-deleted copy until 2090-01-0.*{key}"):
+                await try_erasing(second, target)
+            assert (await second.clean(final_call(second, target, ABSENT))).verdict is Verdict.ACCEPTED
+            google.soft_deleted = ["tmp/42 ", "tmp/420", "tmp/job2/1"]
+            assert await erase(second, target) == [Verdict.ALREADY_GONE]
+
+
+async def test_i20_copy_of_an_ordinary_cleanup_is_found_and_waited_for_beyond_its_date(issuer):
+    google = GoogleWithSoftDelete(issuer)
+    google.write("tmp/job/1")
+    google.until = "2020-01-08T00:00:00Z"
+    async with google.served() as bucket, bucket.handler("gcs", **AMBIENT) as handler:
+        assert await attempt(handler, BELOW) == CleanupResult.done()
+        assert await handler.find_traces({"key": "tmp/job/1"}, "") == Traces(versions=1)
+        assert await handler.list_traces(BELOW, "", 10) == {"1": Traces(versions=1)}
+        with pytest.raises(NotYet, match="soft-deleted"):
+            await try_erasing(handler, {"key": "tmp/job/1"})
+        with pytest.raises(ObservationError, match="objects below it"):
+            await try_erasing(handler, {"key": "tmp/job"})
+
+
+async def test_bucket_without_soft_delete_is_erased_at_once(issuer):
+    google = GoogleWithSoftDelete(issuer, "tmp/42")
+    google.has_soft_delete = False
+    async with google.served() as bucket, bucket.handler("gcs", **AMBIENT) as handler:
+        assert await erase(handler) == [Verdict.DONE]
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "problem"),
+    [
+        (200, "{}", "not Google's listing"),
+        (200, "<html></html>", "not Google's listing"),
+        (400, '{"error": {"message": "Invalid argument"}}', "400"),
+        (403, "{}", "storage.objects.list"),
+        (404, "", "404"),
+    ],
+)
+async def test_i20_no_other_answer_passes_for_a_bucket_without_copies(issuer, status, text, problem):
+    google = GoogleWithSoftDelete(issuer, "tmp/42")
+    google.intercept = lambda request: web.Response(status=status, text=text) if "/v1/" in request.path else None
+    async with google.served() as bucket, bucket.handler("gcs", **AMBIENT) as handler:
+        with pytest.raises(ObservationError, match=problem) as caught:
+            await erase(handler)
+    assert caught.value.of_target
+
+
+@TARGETS
+async def test_i20_hmac_key_deletes_but_does_not_call_it_erased(target, key):
+    google = VersionedGoogle(key)
+    async with google.served() as bucket, bucket.handler("gcs") as handler:
+        assert (await handler.find_traces(target, "")).is_partial
+        with pytest.raises(ObservationError, match="soft_delete = false") as caught:
+            await erase(handler, target)
+        for search in (handler.find_traces(target, ""), handler.list_traces(BELOW, "", 10)):
+            with pytest.raises(ObservationError, match="HMAC"):
+                await search
+    assert (google.objects, google.older, caught.value.retryable) == ({}, set(), False)

@@ -179,6 +179,41 @@ class Google(Amazon):
         return error(404, "NoSuchKey")
 
 
+class VersionedGoogle(Google):
+    """It lists and deletes generations that are no longer live, too."""
+
+    def __init__(self, *keys):
+        super().__init__(*keys)
+        self.older = {(key, next(self.generations)) for key in keys for _ in range(2)}
+
+    async def answer(self, request):
+        response = await super().answer(request)
+        response.headers["Server"] = "UploadServer"
+        return response
+
+    def listing(self, query):
+        if query.get("versions") != "true":
+            return super().listing(query)
+        stored = sorted(each for each in {*self.older, *self.objects.items()} if each[0].startswith(query["prefix"]))
+        stored = [each for each in stored if each > (query.get("marker", ""), int(query.get("generation-marker", 0)))]
+        size = int(query["max-keys"])
+        entries = "".join(
+            f"<Version>{Amazon.entry(self, key)}<Generation>{generation}</Generation>"
+            f"<IsLatest>{str(self.objects.get(key) == generation).lower()}</IsLatest></Version>"
+            for key, generation in stored[:size]
+        )
+        more = f"<IsTruncated>{str(len(stored) > size).lower()}</IsTruncated>"
+        return f"<ListBucketResult><Name>bucket</Name>{more}{entries}</ListBucketResult>"
+
+    def delete(self, key, request):
+        generation = int(request.query["generation"])
+        if self.objects.get(key) == generation:
+            del self.objects[key]
+        else:
+            self.older.remove((key, generation))
+        return web.Response(status=204)
+
+
 def is_signed_for_google(request):
     """Google's V4 signing process with an HMAC key."""
     form = r"GOOG4-HMAC-SHA256 Credential=\w+/(\S+/storage/goog4_request), ?SignedHeaders=(\S+), ?Signature=(\w+)"
