@@ -12,6 +12,7 @@ from azure.storage.blob import ContainerClient
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
+from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.cluster.handlers.file import place_check
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.survey.places.interface import MARK, RECORD
@@ -213,7 +214,9 @@ async def test_bucket_without_versions_has_no_undo(tmp_path, minio_server):
 def test_i17_right_to_write_on_azure_is_called_untested(tmp_path, tmp_path_factory):
     site = Site(tmp_path)
     with AzuriteServer(tmp_path_factory.mktemp("azurite")) as server:
-        with ContainerClient.from_connection_string(server.connection_string, "media") as container:
+        with ContainerClient.from_connection_string(
+            server.connection_string, "media", api_version=API_VERSION
+        ) as container:
             container.create_container()
         secrets = as_secrets(tmp_path, {"connection_string": server.connection_string})
         blobs = {"kind": "azure", "containers": {"media": ["*"]}, **secrets}
