@@ -952,6 +952,8 @@ def build_acquire_item(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireIt
         drawn=asked.drawn,
         keeps_on_success=asked.keeps_on_success,
     )
+    if asked.reads:
+        item.reads = asked.reads
     if asked.root is not None:
         item.root.path, item.root.id, item.root.machine = asked.root
     return item

@@ -24,7 +24,7 @@ const BEAT_SHARE_MAX = 1 / 3;
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat
-const REMAINDER_WAIT_MS = 1000; // how long the end of a block waits for the release of a lease that has kept
+const OPTIONAL_RELEASE_MS = 1000; // how long the end of a block waits for the release of an optional lease
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
 const ABOUT_THE_SESSION = /^(SESSION_.*|REQUEST_TOO_OLD)$/;
@@ -36,6 +36,12 @@ function isFinal({ reason, metadata }) {
   if (reason === "RESOURCE_BEING_CLEANED") return !metadata.until_ms; // an embargo ends
   return /^((RESOURCE|NAMESPACE)_NOT_FOUND|GONE|TARGET_.*)$/.test(reason);
 }
+
+/**
+ * Whether the lease is on a permanent thing, and only makes an erasure wait for its block (I20). Such a lease has no
+ * cleanup (I14), and neither its loss nor a failed release is an error.
+ */
+const isOptional = (lease) => Boolean(lease.keepLeaseId || lease.request.reads);
 
 class Heartbeat {
   #key;
@@ -52,8 +58,8 @@ class Heartbeat {
    * `leaving`: a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
    * `incarnation`: the header of the last answer that knew the lease. `sending`: its Release calls in flight.
    * `mayBeCleaned`: a release without a keep may have been applied, so the lease must not be acquired again.
-   * `keepLeaseId`: the lease has kept its resource under this id, and stays only so that an erasure waits for its block
-   * (I20). It has no cleanup any more (I14), and its loss is no error. `mayHaveKept`: such a keep has not been refused.
+   * `keepLeaseId`: the lease has kept its resource under this id, and stays until its block ends. `mayHaveKept`: such a
+   * keep was sent, and has not been refused.
    */
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
@@ -158,16 +164,16 @@ class Heartbeat {
     }
   }
 
-  /** End a block whose lease has kept its resource. Unless that succeeds at once, it is left to the heartbeat. */
-  async leaveKept(key) {
+  /** End a block whose lease is optional. Unless that succeeds at once, it is left to the heartbeat. */
+  async leaveOptional(key) {
     const lease = this.#leases.get(key);
     if (!lease) return;
     lease.isBlock = false;
     lease.unused = true;
     if (this.#isStopped || outage().isSuspected || !this.#remainingMs) return;
-    // This repeats the keep, in case a restore has lost it.
-    const how = { keepResource: lease.record.id === lease.keepLeaseId, timeoutMs: REMAINDER_WAIT_MS };
-    await endsWithin(this.#release(key, how), REMAINDER_WAIT_MS).catch(() => {});
+    // A lease that has kept repeats its keep, in case a restore has lost that.
+    const how = { keepResource: lease.record.id === lease.keepLeaseId, timeoutMs: OPTIONAL_RELEASE_MS };
+    await endsWithin(this.#release(key, how), OPTIONAL_RELEASE_MS).catch(() => {});
   }
 
   /** Release a block's lease now, or after an outage for which the program does not want to wait. */
@@ -183,7 +189,7 @@ class Heartbeat {
   /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */
   async confirmLeasesOf(ticket) {
     if (this.#remainingMs) return;
-    const isInUse = (lease) => (lease.isBlock || lease.keeping) && !lease.keepLeaseId;
+    const isInUse = (lease) => (lease.isBlock || lease.keeping) && !isOptional(lease);
     const isNeeded = (lease) => lease.request.ticket === ticket && isInUse(lease);
     const needed = [...this.#leases.values()].filter(isNeeded);
     if (!needed.length) return;
@@ -511,7 +517,7 @@ class Heartbeat {
         const isOfEarlierSession = lease.record.sessionId !== this.#record.id;
         const isLostInRestore = isUnknown && follows(message.header, lease.incarnation);
         if (isLostInRestore && lease.sending) continue; // the release may still succeed; if not, it asks for a recovery
-        if (lease.keepLeaseId && lease.unused) this.#lose(lease, error.message);
+        if (isOptional(lease) && lease.unused) this.#lose(lease, error.message);
         else if (isLostInRestore && (!lease.mayBeCleaned || lease.keeping)) {
           missing.push(() => this.#acquireAnew(lease));
         } else if (!lease.unused && (this.#isResumable(error) || (this.#resume && isUnknown && isOfEarlierSession))) {
@@ -542,9 +548,10 @@ class Heartbeat {
     if (state === "RESOURCE_STATE_CLEANED" && !isEarlier) {
       return this.#lose(lease, "the resource was cleaned before the restored cluster knew of the lease");
     }
-    const { resource, labels, graceMs, cleanup, cleanups, ticket } = lease.request;
+    const { resource, labels, graceMs, cleanup, cleanups, ticket, reads } = lease.request;
     const isKept = kept || containsKept || (keptBy && !isEarlier);
-    const request = { resource, labels, graceMs, ticket, lostGeneration, ...(!isKept && { cleanup, cleanups }) };
+    const bare = { resource, labels, graceMs, ticket, reads, lostGeneration };
+    const request = isKept ? bare : { ...bare, cleanup, cleanups };
     await this.#replace(lease, request, "the restored cluster had no record of it, and it could not be acquired again");
   }
 
@@ -554,7 +561,7 @@ class Heartbeat {
       ({ record, incarnation } = await this.#acquire(request, this.#timeoutMs));
     } catch (error) {
       if (error.kind !== "refused" || ABOUT_THE_SESSION.test(error.reason)) throw error;
-      if (lease.keepLeaseId) return this.#lose(lease, error.message); // the other leases must not wait for it
+      if (isOptional(lease)) return this.#lose(lease, error.message); // the other leases must not wait for it
       if (NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
       const { cleanup, cleanups, ...bare } = request;
       const dropped = cleanup || cleanups ? "cleanup" : request.graceMs !== undefined && "grace";

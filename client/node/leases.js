@@ -281,10 +281,14 @@ function keepThing(lease, place) {
   return endInSession(states.get(lease), "release", { keepResource: true, leaseStays: true, place });
 }
 
-/** End what `keepThing` has left of a block's lease. The thing is kept, so this never fails. */
-async function leaveKept(lease) {
-  const { thread, session, key, isKept } = states.get(lease);
-  if (isKept) await thread.run("session", [session.key, "leaveKept", key]).catch(() => {});
+const hasKept = (lease) => states.get(lease).isKept;
+
+/** End a block's lease on a permanent thing, such as what `keepThing` has left. This never fails. */
+async function leaveOptional(lease) {
+  const state = states.get(lease);
+  const { thread, session, key } = state;
+  state.end();
+  await thread.run("session", [session.key, "leaveOptional", key]).catch(() => {});
 }
 
 /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
@@ -363,6 +367,6 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
-  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, keepThing, leave, leaveKept,
-  letProcessEnd, openSession, release, renew,
+  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, hasKept, idOf, keepThing, leave,
+  leaveOptional, letProcessEnd, openSession, release, renew,
 };

@@ -9,7 +9,7 @@ const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver } = require("./error");
-const { acquireIn, beatNow, leave, leaveKept, openSession } = require("./leases");
+const { acquireIn, beatNow, hasKept, leave, leaveOptional, letProcessEnd, openSession } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { shared } = require("./sharing");
@@ -24,11 +24,19 @@ const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, 
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
+const NOT_A_NAME =
+  "`use` takes a path, a URL or a ticket; to lease a resource by its name, call `withLease` with `existing: true`";
 const USED_BEFORE =
   "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
   "or two receivers share it; call handOver once for each receiver";
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
+
+/** Unless the location has a temporary name, the program may have meant a resource. */
+function describeAbsence(location) {
+  const absent = `${location} ${NOT_THERE}`;
+  return places.DRAWN_NAME.test(location) ? absent : `${absent}. ${NOT_A_NAME}`;
+}
 
 /** Resolves to "" for the cluster's default root. */
 async function realFolder(dir) {
@@ -289,7 +297,7 @@ class Leasing {
       const problem = await places.sightProblem(place, asked);
       if (problem) throw invalid(ticket ? "ticket" : "path", problem);
       if ((ticket || !resource) && (wasMissing || (await places.isMissing(place)))) {
-        const text = `${location} ${ticket ? "was removed" : NOT_THERE}`;
+        const text = ticket ? `${location} was removed` : describeAbsence(location);
         throw new GarbageTruckError("refused", text, { reason: "GONE" });
       }
       const foreign = !resource && !found.isKept && (await places.clusterProblem(place, found.header.clusterId));
@@ -305,11 +313,29 @@ class Leasing {
       try {
         const drawn = isPart && this.#liesInOpenBlock(location); // that shares the folder with nobody
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket, drawn });
+        const meetsErasure = found.reading && !(await this.#takeOffer(block, found.reading));
+        if (meetsErasure && looks < LOOK_UPS_MAX) continue; // the next look throws, unless only a part is being erased
         if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
         return place;
       } catch (error) {
         if (looks === LOOK_UPS_MAX || !isGone(error)) throw error;
       }
+    }
+  }
+
+  /**
+   * Try to lease a kept or untracked thing, so that an erasure waits for the block (I20). Nothing else deletes such a
+   * thing, so the block goes on without that lease if it must. Returns false if an erasure has come first.
+   */
+  async #takeOffer(block, { resource, reads }) {
+    try {
+      const lease = await this.#takeLease(block, resource, { reads, graceMs: undefined });
+      letProcessEnd(lease);
+      block.readings.push(lease);
+      return true;
+    } catch (error) {
+      if (!(error instanceof GarbageTruckError)) throw error;
+      return !isBeingErased(error);
     }
   }
 
@@ -320,6 +346,11 @@ class Leasing {
   }
 
   async #acquire(block, resource, fields) {
+    block.lease = await this.#takeLease(block, resource, fields);
+    block.leases.push(block.lease);
+  }
+
+  async #takeLease(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
     const request = { ...terms, ...fields, hasFallback: Boolean(block.briefWait) };
     for (const isLast of [false, true]) {
@@ -332,9 +363,7 @@ class Leasing {
       try {
         const session = await this.#step(block, open);
         const acquire = () => acquireIn(session, resource, request, true);
-        block.lease = await this.#step(block, acquire, (late) => leave(late, {}));
-        block.leases.push(block.lease);
-        return;
+        return await this.#step(block, acquire, (late) => leave(late, {}));
       } catch (error) {
         const hasEnded = error.kind === "lost" || isOver(error);
         if (hasEnded) this.#forgetSession(ttlMs, entry?.opened);
@@ -375,7 +404,8 @@ class Leasing {
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
     const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
     const end = (each) => leave(each, each === block.lease ? moved : {});
-    const results = await Promise.allSettled([...held.map(end), ...block.leases.map(leaveKept)]);
+    const optional = [...block.leases.filter(hasKept), ...block.readings];
+    const results = await Promise.allSettled([...held.map(end), ...optional.map(leaveOptional)]);
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

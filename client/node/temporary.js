@@ -80,6 +80,8 @@ class Block {
   /** That of the thing's owner. `leases` also has those of the folders with a link that leads to the thing. */
   lease = null;
   leases = [];
+  /** The leases that make an erasure of a permanent thing wait. The program never sees them. */
+  readings = [];
   isPart = false;
   isKept = false;
   /** This block has made a file that a row may name, and so make permanent. */

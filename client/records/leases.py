@@ -164,6 +164,8 @@ class LeaseRequest:
     """
     keeps_on_success: bool = field(default=False, repr=False)
     """True if the holder keeps the resource once its job has succeeded. Targets that exist already are kept first."""
+    reads: str = field(default="", repr=False)
+    """For a `use` block on a kept or untracked file: its target, as the cluster has named it."""
 
 
 @dataclass(frozen=True, slots=True)

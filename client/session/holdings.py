@@ -35,8 +35,8 @@ from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 from garbagetruck.v1.temporary_pb2 import Place
 
 KEEP_RETRY_S_MAX = 1.0
-REMAINDER_WAIT_S = 1.0
-"""How long the end of a block waits for the release of a lease that has kept its resource."""
+OPTIONAL_RELEASE_S = 1.0
+"""How long the end of a block waits for the release of a lease on a permanent file."""
 
 logger = get_client_logger("holdings")
 
@@ -237,7 +237,7 @@ class Holdings:
         """
         if tracked.lease.lost.is_given_back:
             if tracked.remainder:
-                await self._release_remainder(tracked.remainder)
+                await self.release_optional(tracked.remainder)
             return
         connection = self._caller.connection
         wait = None
@@ -249,16 +249,17 @@ class Holdings:
             partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
         )
 
-    async def _release_remainder(self, remainder: TrackedLease) -> None:
-        """Release what a keep has left of a block's lease. Unless that succeeds at once, leave it to a heartbeat."""
-        is_reachable = not (self._caller.connection.outage.is_suspected or remainder.lease.in_doubt)
+    @on_client_thread
+    async def release_optional(self, tracked: TrackedLease) -> None:
+        """Release the optional lease of a block. Unless that succeeds at once, leave it to a heartbeat."""
+        is_reachable = not (self._caller.connection.outage.is_suspected or tracked.lease.in_doubt)
         try:
             if is_reachable and not self._state.is_over:
                 with suppress(GarbageTruckError):
-                    await self._registration.release_remainder(remainder, REMAINDER_WAIT_S)
+                    await self._registration.release_optional(tracked, OPTIONAL_RELEASE_S)
         finally:
-            if remainder.lease.id in self._state.tracked:
-                self.release_with_next_heartbeat(remainder)
+            if tracked.lease.id in self._state.tracked:
+                self.release_with_next_heartbeat(tracked)
 
     def release_with_next_heartbeat(self, tracked: TrackedLease) -> None:
         """End a block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
@@ -342,6 +343,11 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def release_with_next_heartbeat(self) -> None:
         """End the block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
         self._holdings.release_with_next_heartbeat(self._tracked)
+
+    async def end_optional(self) -> None:
+        """End a block whose lease is optional, in place of `__aexit__`. This raises no error of the cluster."""
+        if self._caller.connection.is_open and not is_forked():
+            await self._holdings.release_optional(self._tracked)
 
     def skip_fail_fast_check(self) -> None:
         """Make the block acquire its lease without first checking for a known outage (the `fail_fast` check).

@@ -197,8 +197,8 @@ class Recovery:
         """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""
         if isinstance(error, OutcomeUnknown):
             self.leaked.record_unknown_acquires(item.request_id)
-        if tracked.keep_lease_id and isinstance(error, Refused) and not isinstance(error, SESSION_REFUSALS):
-            mark_lease_lost(tracked, error.message)  # Its file is kept, so the other leases must not wait for it.
+        if tracked.is_optional and isinstance(error, Refused) and not isinstance(error, SESSION_REFUSALS):
+            mark_lease_lost(tracked, error.message)  # Its file is permanent, so the other leases must not wait for it.
             return None
         asked = choose_retry_request_or_loss_reason(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
         if isinstance(asked, str):
@@ -282,9 +282,9 @@ def choose_retry_request_or_loss_reason(
 
 
 def mark_lease_lost(tracked: TrackedLease, reason: str) -> None:
-    """Mark a single lease as lost while its session continues, and log a warning unless it has kept."""
+    """Mark a single lease as lost while its session continues, and log a warning unless it is optional."""
     lease = tracked.lease
-    if not tracked.keep_lease_id:
+    if not tracked.is_optional:
         logger.warning("the lease on %r is lost: %s", lease.resource, reason)
     lease.described.record = replace(lease.record, state=LeaseState.EXPIRED)
     lease.lost.set(reason)

@@ -504,15 +504,15 @@ class Registration:
                 tracked.remainder = tracked.remainder or tracked.build_remainder()
                 self._state.tracked[tracked.remainder.lease.id] = tracked.remainder
 
-    async def release_remainder(self, remainder: TrackedLease, timeout: float) -> None:
-        """Release a lease that has kept its resource. This repeats the keep, in case a restore has lost it (I14)."""
-        lease_id = remainder.lease.id
-        has_kept = lease_id == remainder.keep_lease_id
-        remainder.leaving = True
+    async def release_optional(self, tracked: TrackedLease, timeout: float) -> None:
+        """Release an optional lease. One that has kept repeats its keep, in case a restore has lost that (I14)."""
+        lease_id = tracked.lease.id
+        has_kept = lease_id == tracked.keep_lease_id
+        tracked.leaving = True
         with self._tracking_lease_change():
             await self._lease_calls.release(lease_id, timeout, keep_resource=has_kept)
-        if remainder.lease.id == lease_id:
-            self._record_release(remainder, kept=has_kept)
+        if tracked.lease.id == lease_id:
+            self._record_release(tracked, kept=has_kept)
 
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_protected: bool, keep_resource: bool

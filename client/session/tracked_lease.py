@@ -126,10 +126,15 @@ class TrackedLease:
     remainder: TrackedLease | None = None
     """The record of the same lease after such a keep. For the program, the keep has ended the lease."""
     keep_lease_id: str = ""
-    """In a remainder, the id of the lease that has kept. The remainder's own id changes if it is acquired again.
+    """In a remainder, the id of the lease that has kept. The remainder's own id changes if it is acquired again."""
 
-    A remainder only makes an erasure wait for its block (I20). It has no cleanup (I14), and its loss is no error.
-    """
+    @property
+    def is_optional(self) -> bool:
+        """True if the file is permanent, so that this lease only makes an erasure wait for its block (I20).
+
+        Such a lease has no cleanup (I14), and neither its loss nor a failed release is an error.
+        """
+        return bool(self.keep_lease_id or self.asked.reads)
 
     def build_remainder(self) -> TrackedLease:
         """Return the record that goes on after this lease has kept its resource."""

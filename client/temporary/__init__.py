@@ -18,6 +18,7 @@ the module with its rule, together with the block's `BlockState`:
 - The program's calls are in `keep`, `keep_as`, `hand_over` and `end_ticket`.
 - A block ends in `ending`.
 - `leases_and_locks` takes and releases the lease and the file lock, in the right order.
+- `reading` takes the lease that makes an erasure of a permanent thing wait.
 - `fallback` has what a block does differently with a fallback thing.
 
 The rules build on these modules:

@@ -139,3 +139,6 @@ async def _run_final_steps_and_release(
                 raise
         finally:
             block.leasing.blocks.discard(block)
+            for each in block.held:
+                if each.reading:
+                    await each.reading.end_optional()

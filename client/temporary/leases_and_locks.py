@@ -51,3 +51,5 @@ def unlock_and_abandon(unused: list[Held], error: BaseException) -> None:
     for each in unused:
         if each.lease_block:
             each.lease_block.abandon()
+        if each.reading:
+            each.reading.abandon()

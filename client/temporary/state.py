@@ -42,7 +42,7 @@ class Terms:
 class Held:
     """A path or URL that a `with` block protects, with its lease and its file lock.
 
-    A permanent file has no lease and no lock.
+    A permanent file has neither, but may have a `reading`.
     """
 
     place: Place
@@ -52,6 +52,8 @@ class Held:
     """True if the location lies inside a folder or prefix, and is already permanent."""
     lease_block: Block | None = None
     """The session's context manager that holds the lease."""
+    reading: Block | None = None
+    """The same for the lease that makes an erasure of a permanent file wait. The program never sees that lease."""
     lock: Lock | None = None
     fallback_thing: FallbackThing | None = None
     """The fallback thing that is at this location or contains it."""

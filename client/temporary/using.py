@@ -1,7 +1,8 @@
 """The beginning of a `use` block: it finds the resource that owns a thing, and leases that.
 
 A path is protected together with the temporary folders that it leads through. A thing that no resource owns is
-permanent, and gets no lease. If the cluster says that it may be deleted all the same, the block is refused (I21).
+permanent, and needs no lease: see `reading`. If the cluster says that it may be deleted all the same, the block
+is refused (I21).
 
 Within a block that the same client has open, `use` waits through an outage, because it is a step of that block's work.
 """
@@ -13,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from garbagetruck.base.roots import TICKET_PREFIX
+from garbagetruck.base.roots import DRAWN_NAME, TICKET_PREFIX
 from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.errors import (
     Gone,
@@ -24,7 +25,7 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX
-from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places
+from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places, reading
 from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState, Held
 from garbagetruck.v1.temporary_pb2 import Place
@@ -39,6 +40,9 @@ USED_BEFORE = (
 NOT_THERE = (
     "is gone, or was never written; a temporary file or folder is deleted after its block, unless you call hand_over "
     "or keep"
+)
+NOT_A_NAME = (
+    "`use` takes a path, a URL or a ticket; to lease a resource by its name, call `session.lease(name, existing=True)`"
 )
 
 
@@ -88,7 +92,7 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
     """Find the resource whose cleanup would delete the file at `asked`, and lease that resource.
 
     If `asked` is None, use the file that the ticket protects. If there is no such resource, the file is permanent and
-    gets no lease. Raises `Gone` if the file does not exist.
+    gets at most a lease that delays its erasure. Raises `Gone` if the file does not exist.
     """
     held_before = len(block.held)
     asked = asked and await block.rebase_on_outermost_root(asked)
@@ -103,7 +107,7 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
         if problem := places.describe_root_mismatch(found.place, asked):
             raise invalid("ticket" if block.ticket else "path", problem)
         if (block.ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
-            raise Gone(f"{location} {'was removed' if block.ticket else NOT_THERE}")
+            raise Gone(f"{location} was removed" if block.ticket else _describe_absence(location))
         is_untracked = not (found.resource or found.is_kept)
         if is_untracked and (problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id)):
             raise invalid("path", problem)
@@ -121,9 +125,19 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
                 await leases_and_locks.lease_and_lock(
                     block, held, found.resource, existing=True, drawn=is_own, **fields
                 )
+            elif found.HasField("reading"):
+                is_before_erasure = await reading.take_offer(block, held, found.reading)
+                if retries_left and not is_before_erasure:
+                    continue  # The next lookup raises, unless the erasure takes only a part of this folder.
             if found.ticket_was_used:
                 logger.warning("the ticket of %s %s", location, USED_BEFORE)
             return
+
+
+def _describe_absence(location: str) -> str:
+    """Say that nothing is at `location`. Unless that has a temporary name, the program may have meant a resource."""
+    absent = f"{location} {NOT_THERE}"
+    return absent if DRAWN_NAME.search(location) else f"{absent}. {NOT_A_NAME}"
 
 
 def _is_leased_by_open_block(block: BlockState, location: str) -> bool:

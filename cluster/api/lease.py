@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.targets import is_location
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import (
@@ -23,7 +24,9 @@ from garbagetruck.cluster.api import (
     errors,
     leased_files,
     marked_things,
+    owners,
     pages,
+    permanent_uses,
     places,
     silent_sessions,
     tickets,
@@ -629,8 +632,11 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
         lost_generation=request.lost_generation,
         ticket_id=tickets.ticket_to_lease_id(ticket) if (ticket := request.ticket) else "",
         is_drawn=request.drawn,
+        reads=request.reads,
     )
     call.check(asked)
+    if asked.reads:
+        permanent_uses.authorize(call, asked)
     return call.with_certificate_expiry(asked)
 
 
@@ -653,6 +659,8 @@ def _acquired_lease_message(
         if missing and (other := machine.find_similar_name(namespace, operation.resource)) and sees(namespace, other):
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
+        elif missing and not operation.generation:
+            outcome = _name_owner_of_path(call, operation.resource, outcome)
         elif "target" in metadata and not sees(metadata.get("owner_namespace", ""), metadata.get("owner", "")):
             message = (
                 f"the cleanup's target {metadata['target']!r} overlaps that of another resource; choose another target"
@@ -670,6 +678,15 @@ def _acquired_lease_message(
     if request.HasField("grace_ms") and (settings := machine.namespace(namespace)):
         lease.grace_warning = _describe_grace_override(request, settings)
     return lease
+
+
+def _name_owner_of_path(call: Call, name: str, missing: Refused) -> Refused:
+    """If the missing name is the path or URL of another resource's file, add that to the refusal."""
+    found = owners.find_owner_or_keep(call, call.node.machine, name) if is_location(name) else None
+    if found is None or found.owner is None:
+        return missing
+    hint = f"taken as a path or URL, {found.describe_owner()}; lease that name, or call `use` on the path"
+    return replace(missing, message=f"{missing.message}; {hint}")
 
 
 def _describe_grace_override(request: AnyAcquireRequest, namespace: Namespace) -> str:

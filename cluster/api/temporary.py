@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import errors, marked_things, places, tickets, translate
+from garbagetruck.cluster.api import errors, marked_things, permanent_uses, places, tickets, translate
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
@@ -219,7 +219,8 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     found = thing.ownership
     if (owner := found.owner) is None:
         doubt = "" if found.is_kept or request.ticket else _explain_deletion_risk(call, thing)
-        return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept)
+        offer = permanent_uses.make_offer(call, thing.cleanup.target) if thing.cleanup else None
+        return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept, reading=offer)
     may_be_referenced = thing.cleanup and rows.find_place_for(call.node.references, thing.cleanup.target)
     return temporary_pb2.FindOwnerResponse(
         place=thing.place,
@@ -610,9 +611,11 @@ def _require_file_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) 
 async def _look_up_file_for_caller(call: Call, place: temporary_pb2.Place, ticket: str = "") -> _Thing:
     """Do what `_look_up_file_at_place` does, but leave out the resources that must not stand in the caller's way.
 
-    Those exist only in a place whose files rows hold: see `readers`.
+    Those are the resource of a block that has kept the file, and some in a place whose files rows hold: see `readers`.
     """
     thing = _look_up_file_at_place(call, place)
+    if thing.ownership.owner is not None and call.node.machine.has_only_keepers(thing.ownership.owner):
+        return _as_permanent_file(thing)
     if thing.cleanup is None or not call.node.references.list_places() or marked_things.is_marked(thing.ownership):
         return thing
     file = row_files.find_by_location(call, places.full_path_or_url(thing.place))

@@ -79,10 +79,11 @@ def _check_acquire(state: State, operation: AcquireLease, *, is_replacing: bool,
 
     `is_replacing` means that the lease replaces a lost one, and `is_exempt` that no quota applies to it.
     """
-    if state.erasures.rows and (
-        refusal := erasure_marks.refuse_acquire(state, operation, replaces_lost_lease=is_replacing)
-    ):
-        return refusal
+    if state.erasures.rows:
+        if operation.reads and (refusal := resources.check_use(state, operation.reads)):
+            return refusal
+        if refusal := erasure_marks.refuse_acquire(state, operation, replaces_lost_lease=is_replacing):
+            return refusal
     if not is_exempt and (refusal := _check_lease_quotas(state, operation)):
         return refusal
     return resources.check_acquire(state, operation, is_back=is_exempt)

@@ -86,7 +86,15 @@ from garbagetruck.cluster.machine.records.cleanups import (
 from garbagetruck.cluster.machine.records.comebacks import Absence, Admission, Returning
 from garbagetruck.cluster.machine.records.erasures import PLACE_ENDED_HOLD, EndedErasure, Erasure, ErasureEnd
 from garbagetruck.cluster.machine.records.events import Chronicle, Event, EventType, TimeNote
-from garbagetruck.cluster.machine.records.keeps import KeepBlock, Keeping, Kept, LeaseKeep, Reading, RecentKeep
+from garbagetruck.cluster.machine.records.keeps import (
+    KeepBlock,
+    Keeping,
+    Kept,
+    LeaseKeep,
+    PermanentUse,
+    Reading,
+    RecentKeep,
+)
 from garbagetruck.cluster.machine.records.keys import (
     INCARNATION_MAX,
     TOKEN_COUNTER_BITS,
@@ -251,6 +259,7 @@ __all__ = [
     "Outcomes",
     "Overdue",
     "Quarantine",
+    "PermanentUse",
     "Reading",
     "RecentKeep",
     "Record",

@@ -97,6 +97,7 @@ FORMS = (
     Form(27, 10, op.AcquireLease, "ticket_id"),
     Form(29, 10, op.AcquireLease, "is_drawn"),
     Form(160, 13, op.AcquireLease, "only_protects"),
+    Form(196, 14, op.AcquireLease, "reads"),
     Form(11, 1, op.RenewLeases, "ttl_ms"),
     Form(93, 7, op.RenewLeases, "caller"),
     Form(12, 1, op.ReleaseLeases, "keep_resource"),

@@ -70,6 +70,14 @@ class Reading(Record, frozen=True):
     """The sorted hashes of the kept targets, and of the folders that contain them."""
 
 
+class PermanentUse(Record, frozen=True):
+    """Marks a resource whose holders use a kept or untracked thing. Added in feature level 14."""
+
+    namespace: str
+    name: str
+    target: str
+
+
 class RecentKeep(Record, frozen=True):
     """The cleanups of a resource that was kept under a name which does not show them, so that `erase` lists them.
 

@@ -220,6 +220,8 @@ class AcquireLease(Entry, frozen=True):
 
     See `resources/protections.py`.
     """
+    reads: str = ""
+    """The target of a kept or untracked thing that the holder uses. See `resources/permanent_uses.py`."""
 
 
 class RenewLeases(Entry, frozen=True):

@@ -16,6 +16,7 @@ Files, from the top:
 - `holding` places and removes holds.
 - `grace` computes when an orphan is due.
 - `removal` forgets a resource without cleaning it.
+- `permanent_uses` has the resources of programs that read a permanent file, which only delay its erasure.
 - `protections` has the resources that only protect a file, and never delete it.
 - `queries` answers the node's questions.
 
@@ -24,9 +25,15 @@ Every change of a resource goes through `state/transitions.py`. The stored recor
 
 from garbagetruck.cluster.machine.resources.attaching import attach_lease
 from garbagetruck.cluster.machine.resources.checks import being_cleaned_refusal, check_acquire, check_new_resource
-from garbagetruck.cluster.machine.resources.detaching import detach_lease, keep_under_lease, make_orphan_due, mark_permanent
+from garbagetruck.cluster.machine.resources.detaching import (
+    detach_lease,
+    keep_under_lease,
+    make_orphan_due,
+    mark_permanent,
+)
 from garbagetruck.cluster.machine.resources.grace import apply_new_minimum_grace, end_grace, grace_ends_ms
 from garbagetruck.cluster.machine.resources.holding import place_hold, remove_expired_holds, remove_hold
+from garbagetruck.cluster.machine.resources.permanent_uses import check_use, is_erasure_delayed
 from garbagetruck.cluster.machine.resources.protections import (
     end_protection,
     find_protecting_owner,
@@ -43,6 +50,7 @@ from garbagetruck.cluster.machine.resources.removal import finished_step_outcome
 __all__ = [
     # A lease is acquired.
     "check_acquire",
+    "check_use",
     "check_new_resource",
     "being_cleaned_refusal",
     "may_take_back",
@@ -70,6 +78,7 @@ __all__ = [
     "forget_if_unused",
     # A cleanup is claimed, completed or explained.
     "has_guests",
+    "is_erasure_delayed",
     "list_holding",
     "grace_ends_ms",
     "finished_step_outcomes",

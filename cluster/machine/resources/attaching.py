@@ -3,7 +3,7 @@
 from garbagetruck.cluster.machine import erasure_marks, holders, keeping, lost_writes
 from garbagetruck.cluster.machine.records import LIVE, EventType, Lease, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease
-from garbagetruck.cluster.machine.resources import checks, protections
+from garbagetruck.cluster.machine.resources import checks, permanent_uses, protections
 from garbagetruck.cluster.machine.state import State, transitions
 
 
@@ -29,6 +29,8 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
         keeping.unkeep(state, attached)
     elif operation.cleanup is None:
         keeping.record_reader(state, attached.key)
+        if operation.reads:
+            permanent_uses.record_use(state, attached.key, operation.reads)
     if state.awaited_holds.rows:
         holders.on_resource_registered(state, attached.key)
         return state.resources[attached.key]

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.records import (
     endings,
     sentences,
 )
-from garbagetruck.cluster.machine.resources import grace, protections, removal
+from garbagetruck.cluster.machine.resources import grace, permanent_uses, protections, removal
 from garbagetruck.cluster.machine.state import State, transitions
 
 
@@ -128,11 +128,15 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
 def make_orphan_due(state: State, orphan: Resource) -> None:
     """Make an orphan due when its grace ends.
 
-    If its cleanups would delete something kept, mark it as blocked instead.
+    If its cleanups would delete something kept, mark it as blocked instead. An erasure also waits for the programs
+    that use its file as a permanent one.
     """
     if keeping.blocks_cleanup(state, orphan):
         state.blocked.put(orphan.key, Marked(*orphan.key))
         state.update_delay_index(orphan)
+        return
+    if state.permanent_uses.rows and permanent_uses.is_erasure_delayed(state, orphan):
+        permanent_uses.delay_erasure(state, orphan)
         return
     is_unrelated = orphan.lost_by is not None and brakes.is_unrelated_to_missing_holders(state, orphan)
     transitions.mark_due(state, orphan, is_unrelated=is_unrelated)

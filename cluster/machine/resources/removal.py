@@ -13,6 +13,7 @@ from garbagetruck.cluster.machine.records import (
     sentences,
 )
 from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.resources import permanent_uses
 from garbagetruck.cluster.machine.state import State, transitions
 
 
@@ -32,7 +33,10 @@ def forget(
     `resource.trash`.
     """
     targets.on_cleanup_given_up(state, resource)
+    use = state.permanent_uses.get(resource.key)
     transitions.remove(state, "forget", resource)
+    if use is not None:
+        permanent_uses.on_use_ended(state, use.target)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
         why = sentences.append_uncleaned_targets(why, (each.target for each in kept or resource.cleanups_left))

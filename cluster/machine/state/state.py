@@ -47,9 +47,9 @@ from garbagetruck.cluster.machine.records import (
     IdleLoss,
     Keeping,
     Kept,
-    LeaseKeep,
     LateAttempt,
     Lease,
+    LeaseKeep,
     Lockout,
     Losses,
     Marked,
@@ -117,6 +117,7 @@ from garbagetruck.cluster.machine.state.tables import (
     ReturningTable,
     Table,
     TallyTable,
+    UseTable,
 )
 
 EVENTS_PER_CHRONICLE_MAX = 24
@@ -312,6 +313,7 @@ class State:
         self.surveys = Table(digest, 141, SurveyedPlace, lambda each: each.target)
         self.lease_keeps = Table(digest, 150, LeaseKeep, _id)
         """The latest keeps by leases that did not end with them, oldest first."""
+        self.permanent_uses = UseTable(digest, 151)
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""
@@ -690,6 +692,7 @@ class State:
             self.blocked,
             self.readings,
             self.row_batch_progress,
+            self.permanent_uses,
         ):
             if related_table.rows and key in related_table.rows:
                 related_table.pop(key)

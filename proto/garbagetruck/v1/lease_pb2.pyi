@@ -250,6 +250,7 @@ class AcquireRequest(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     DRAWN_FIELD_NUMBER: _builtins.int
     KEEPS_ON_SUCCESS_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -323,6 +324,8 @@ class AcquireRequest(_message.Message):
     if the handler cannot tell whether a target exists; UNAVAILABLE (HANDLER_DISABLED) if it cannot tell now. Without
     effect with `unkeep` or `generation`. When you register a lease anew, set it only if the first had `Lease.kept`.
     """
+    reads: _builtins.str
+    """From a ReadingOffer, together with its `resource`. RESOURCE_BEING_CLEANED if the thing is being erased."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """The cleanup that runs after the last lease. The first acquire that names a cleanup sets it for this generation of
@@ -368,10 +371,11 @@ class AcquireRequest(_message.Message):
         root: Global___SeenRoot | None = ...,
         drawn: _builtins.bool = ...,
         keeps_on_success: _builtins.bool = ...,
+        reads: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "reads", b"reads", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -517,6 +521,7 @@ class AcquireItem(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     DRAWN_FIELD_NUMBER: _builtins.int
     KEEPS_ON_SUCCESS_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -548,6 +553,8 @@ class AcquireItem(_message.Message):
     drawn: _builtins.bool
     """As in AcquireRequest."""
     keeps_on_success: _builtins.bool
+    """As in AcquireRequest."""
+    reads: _builtins.str
     """As in AcquireRequest."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -588,10 +595,11 @@ class AcquireItem(_message.Message):
         root: Global___SeenRoot | None = ...,
         drawn: _builtins.bool = ...,
         keeps_on_success: _builtins.bool = ...,
+        reads: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "keeps_on_success", b"keeps_on_success", "labels", b"labels", "lost_generation", b"lost_generation", "reads", b"reads", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015

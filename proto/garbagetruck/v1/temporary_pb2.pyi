@@ -222,6 +222,7 @@ class FindOwnerResponse(_message.Message):
     DOUBT_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
     IS_ALONE_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource to lease. Empty: the thing is kept or untracked, and needs no lease."""
     generation: _builtins.int
@@ -246,6 +247,10 @@ class FindOwnerResponse(_message.Message):
     def place(self) -> Global___Place:
         """The thing, as the nodes spell it."""
 
+    @_builtins.property
+    def reading(self) -> Global___ReadingOffer:
+        """Without `resource`: the lease that makes an erasure wait for the caller. Absent if the caller can get none."""
+
     def __init__(
         self,
         *,
@@ -258,14 +263,41 @@ class FindOwnerResponse(_message.Message):
         doubt: _builtins.str = ...,
         is_kept: _builtins.bool = ...,
         is_alone: _builtins.bool = ...,
+        reading: Global___ReadingOffer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place", "reading", b"reading"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "generation", b"generation", "header", b"header", "is_alone", b"is_alone", "is_kept", b"is_kept", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "generation", b"generation", "header", b"header", "is_alone", b"is_alone", "is_kept", b"is_kept", "is_part", b"is_part", "place", b"place", "reading", b"reading", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindOwnerResponse: _TypeAlias = FindOwnerResponse  # noqa: Y015
+
+@_typing.final
+class ReadingOffer(_message.Message):
+    """A lease for the reader of a kept or untracked thing. It delays only an erasure, so a client may go on without it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESOURCE_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    resource: _builtins.str
+    """For AcquireRequest.resource."""
+    reads: _builtins.str
+    """For AcquireRequest.reads."""
+    def __init__(
+        self,
+        *,
+        resource: _builtins.str = ...,
+        reads: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reads", b"reads", "resource", b"resource"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadingOffer: _TypeAlias = ReadingOffer  # noqa: Y015
 
 @_typing.final
 class KeepRequest(_message.Message):

@@ -118,6 +118,20 @@ class Race:
         await erasing
         return PROGRAM_FIRST if is_kept else ERASURE_FIRST
 
+    async def use_kept(self):
+        """The block has no lease that its program sees, so only the file shows that the erasure has waited."""
+        async with self._temp_file() as made:
+            await self._ask(made, "keep")
+
+        async def read():
+            async with self._block("use", made.location) as block:
+                block.content = made.content
+                await self._work()
+            return True
+
+        _, has_read = await self._race(self._erase(made.location), read())
+        return PROGRAM_FIRST if has_read else ERASURE_FIRST
+
     async def keep_as_over_it(self):
         """A new generation replaces a kept file. Unless it was there before `erase` was called, it may stay."""
         async with self._temp_file() as old:
@@ -313,5 +327,5 @@ async def _unless_refused(call):
         return None
 
 
-IN_ANY_STORE = (Race.long_timer, Race.use, Race.temp_file, Race.hand_over, Race.use_ticket, Race.keep)
+IN_ANY_STORE = (Race.long_timer, Race.use, Race.temp_file, Race.hand_over, Race.use_ticket, Race.keep, Race.use_kept)
 IN_A_ROOT = (Race.keep_as_over_it, Race.keep_as_from_it)

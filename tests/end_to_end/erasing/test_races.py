@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 AT_ONCE = 32
 AIM_STEPS_S = {PROGRAM_FIRST: 0.03, ERASURE_FIRST: -0.03, TOO_LATE: -0.06}
-WITH_KEPT_FILES = (Race.keep,)
+WITH_KEPT_FILES = (Race.keep, Race.use_kept)
 """The clients of the last release hold no lease on a kept file, so they do not take part in these races."""
 RACE_S_MAX = 2 * PATIENCE_S
 

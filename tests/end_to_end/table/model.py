@@ -79,12 +79,15 @@ class Block:
         self.is_there = not self.is_own
         refuse("failed_fast", "outage" in self.faults)
         refuse("not_protected", "restore" in self.faults and not self.is_tracked)
-        if self.has_lease:
+        if self.has_lease:  # I20: a permanent thing is leased too, but the block goes on if that fails
             self.write(is_new_lease=True)
         self.is_there = True
 
     def keep(self):
-        """I15: it goes on when its caller has stopped waiting. In Python, only a keep through a lease does."""
+        """I15: it goes on when its caller has stopped waiting. In Python, only a keep through a lease does.
+
+        I20: the lease stays until the block ends. From now on no fault that strikes it makes the block fail.
+        """
         refuse("invalid", self.is_renamed or self.has_fallback or self.entry == "use_part")
         refuse("lost", self.is_lost)
         self.is_kept |= self.has_lease or self.client == "node" or not self.faults & {"no_request", "outage"}

@@ -319,6 +319,9 @@ class Walker:
                 cleanup = CleanupSpec("file", (), embargo.target + self.rng.choice(("", "/x")))
         entered_ms = self.at_ms - self.rng.choice((*[0] * 18, 9_999, 10_001))
         lease_id, grace_ms = self.draw("lease"), self.rng.choice((0, 0, 2_000))
+        if cleanup is None and self.rng.random() < 0.3:
+            reads = f"file:/{self.rng.choice(TARGETS)}"
+            return AcquireLease(entered_ms, namespace, "", lease_id, name, holder, ttl_ms, session_id, reads=reads)
         asked = AcquireLease(
             entered_ms, namespace, self.request_id(), lease_id, name, holder, ttl_ms, session_id, cleanup, grace_ms
         )

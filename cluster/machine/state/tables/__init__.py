@@ -38,6 +38,7 @@ from garbagetruck.cluster.machine.state.tables.sizes import (
     encode_and_estimate_sizes,
     estimate_table_bytes,
 )
+from garbagetruck.cluster.machine.state.tables.use_table import UseTable
 from garbagetruck.cluster.machine.state.tables.views import CopiedView, Numbered, TableView, View
 
 __all__ = [
@@ -72,6 +73,7 @@ __all__ = [
     "Table",
     "TableView",
     "TallyTable",
+    "UseTable",
     "View",
     "encode_and_estimate_sizes",
     "estimate_table_bytes",
