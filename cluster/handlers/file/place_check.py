@@ -58,9 +58,10 @@ def _check_own_files(place: Path) -> Iterator[str]:
     """A survey reads the mark and the record, and replaces them by a rename."""
     for path in (place / MARK, place / RECORD):
         with suppress(FileNotFoundError, PermissionError):  # The walk reports a closed place.
-            if stat.S_ISDIR(path.lstat().st_mode):
+            mode = path.lstat().st_mode
+            if stat.S_ISDIR(mode):
                 yield f"{path} is a folder, so surveys cannot write that file, and nothing is deleted; remove it"
-            elif path.is_file() and not _has_rights(path, os.R_OK):
+            elif stat.S_ISREG(mode) and not _has_rights(path, os.R_OK):
                 remedy = format_inline("sudo", "chmod", "a+r", str(path))
                 yield f"user {os.geteuid()} may not read {path}, so nothing is deleted; run {remedy}"
 

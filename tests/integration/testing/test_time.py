@@ -85,7 +85,7 @@ async def test_async_session_survives_blocking_advance(cluster):
 
 def test_real_heartbeat_during_advance_loses_nothing(cluster, truck):
     with truck.session(ttl="5s") as session, session.lease("held", cleanup="blobs:path=held"):
-        cluster.handle("beats", lambda task: truck.sessions.renew(session.id))
+        cluster.handle("beats", lambda task: truck.sessions.renew(session.id) > 0)
         lease(truck, "a", cleanup="beats:path=a")
         cluster.advance("1d")
         assert cluster.cleaned == ["a"]
