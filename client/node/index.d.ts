@@ -233,9 +233,9 @@ export interface TemporaryCalls {
   tempFile<T>(dirOrOptions: Location | NewOptions | undefined, body: Body<T>): Promise<T>;
   tempFile<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
   /**
-   * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
-   * with GONE if it is gone or being cleaned, with TARGET_IN_USE if another namespace owns it, and with
-   * NOT_PROTECTED if the thing may be deleted meanwhile, and no lease can prevent that.
+   * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one shows no lease, but an
+   * erasure waits for the body. Rejects with GONE if it is gone or being cleaned, with TARGET_IN_USE if another
+   * namespace owns it, and with NOT_PROTECTED if the thing may be deleted meanwhile, and no lease can prevent that.
    *
    * Given a ticket, it leaves that open until `endTicket`. A ticket that is delivered twice may find its thing GONE.
    * While an erasure of the thing can still be cancelled, it rejects with RESOURCE_BEING_CLEANED.
