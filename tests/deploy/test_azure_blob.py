@@ -39,6 +39,7 @@ def azurite(tmp_path_factory):
     """Its port."""
     folder = tmp_path_factory.mktemp("azurite")
     run(program("npm"), "install", f"--prefix={folder}", AZURITE, *NPM_FLAGS)
+    # The example's SDK for JavaScript has no option for the API's version, and may be newer than Azurite.
     command = [program("node"), "node_modules/.bin/azurite-blob", *AZURITE_FLAGS, "--skipApiVersionCheck", "--silent"]
     environment = os.environ | {"AZURITE_ACCOUNTS": f"tests:{KEY}"}
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as server:

@@ -1,6 +1,7 @@
 """Erasures by the `file` handler: what it finds of a path, and that it leaves no copy (I20)."""
 
 import asyncio
+import errno
 import itertools
 import os
 import shlex
@@ -493,3 +494,79 @@ async def test_a_search_that_outlasts_the_attempt_is_no_failure(root, leader, mo
     monkeypatch.setattr(trash_index.TrashIndex, "read", search_for_ever)
     result = await erase(leader, "42", remaining_s=lambda: 0.05)
     assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, True, True)
+
+
+# -- Listing a folder ----------------------------------------------------------------------------------------------------
+
+HERE = Traces(exists=True)
+TRASHED = Traces(trash_copies=1)
+
+
+def list_user(handler):
+    return handler.list_traces({"path": "users/17"}, "default", 100)
+
+
+async def test_i20_copies_in_and_around_the_folder_are_listed_and_can_be_erased(root, leader):
+    await throw(leader, root, "users", "17/around", "17/a", "170/a")
+    await throw(leader, root, "users/17", "exact/x", "a")
+    await throw(leader, root, "users/17")
+    await throw(leader, root, "users/17/below", "x/y")
+    await throw(leader, root, "users/17/a")
+    write(root, "users/17/a")
+    listed = await list_user(leader)
+    assert listed == {
+        "a": Traces(exists=True, trash_copies=3),
+        "around": TRASHED,
+        "exact/x": TRASHED,
+        "below/x/y": TRASHED,
+    }
+    for path in listed:
+        await erase(leader, f"users/17/{path}")
+    assert await list_user(leader) == {}
+    assert await leader.list_traces({"path": "users/170"}, "default", 100) == {"a": TRASHED}
+
+
+async def test_copies_of_other_namespaces_are_listed_as_foreign(root, leader):
+    await throw(leader, root, "users/17/a", namespace="other")
+    assert await list_user(leader) == {"a": Traces(foreign_copies=1)}
+
+
+async def test_file_that_is_restored_during_the_listing_is_listed(root, leader, monkeypatch):
+    await throw(leader, root, "users/17/a")
+    read = trash_index.TrashIndex.read
+
+    def read_after_a_restore(index, run):
+        trash_command(root, "restore", "users/17/a")
+        return read(index, run)
+
+    monkeypatch.setattr(trash_index.TrashIndex, "read", read_after_a_restore)
+    assert await list_user(leader) == {"a": HERE}
+
+
+async def test_no_link_is_followed(root, leader):
+    write(root, "users/18/a")
+    write(root, "users/17/b")
+    (root / "users/17/link").symlink_to("../18")
+    assert await list_user(leader) == {"b": HERE, "link": Traces(exists=True, is_link=True)}
+    with pytest.raises(ObservationError, match="symbolic link"):
+        await leader.list_traces({"path": "users/17/link"}, "default", 100)
+
+
+async def test_i20_entry_with_a_damaged_note_refuses_the_listing(root, leader):
+    note_of(root, await throw(leader, root, "elsewhere")).unlink()
+    with pytest.raises(ObservationError, match="damaged"):
+        await list_user(leader)
+
+
+async def test_i20_unreadable_folder_refuses_the_listing(root, leader, monkeypatch):
+    write(root, "users/17/closed/a")
+    real_open = os.open
+
+    def refuse(name, *arguments, **options):
+        if name == "closed":
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real_open(name, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", refuse)
+    with pytest.raises(ObservationError, match="users/17/closed/ cannot be listed: Permission denied"):
+        await list_user(leader)

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from garbagetruck.base.traces import Traces
-from garbagetruck.cluster.handlers.interface import Verdict
+from garbagetruck.cluster.handlers.interface import ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of, file_handler
 from tests.support.trash import write
 
@@ -125,3 +125,11 @@ async def test_a_retry_that_succeeds_leaves_no_label(tmp_path, leader, inside):
     call = await leave_remnant(leader, tmp_path, "d/x", *inside)
     assert (await leader.clean(replace(call, identity="", attempt=2))).verdict is Verdict.DONE
     assert list((tmp_path / "d").iterdir()) == []
+
+
+async def test_i20_remnant_is_listed_if_its_path_is_known_and_else_refuses_the_listing(tmp_path, leader):
+    await leave_remnant(leader, tmp_path, "d", "a", "s/b")
+    assert await leader.list_traces({"path": "d"}, "default", 9) == dict.fromkeys(("a", "s/b"), Traces(trash_copies=1))
+    await leave_remnant(leader, tmp_path, "d/c")
+    with pytest.raises(ObservationError, match=r"has not finished deleting .*/d/\.garbagetruck-"):
+        await leader.list_traces({"path": "d"}, "default", 9)
