@@ -206,15 +206,8 @@ async def test_i14_stalled_job_cannot_confirm_newer_row(world):
 async def test_i20_id_of_an_erased_upload_is_temporary_again(world):
     await world.deliver([await world.plan(1), await world.plan(2)])
     assert await world.settled() == (dict.fromkeys((1, 2), "kept"), {1, 2})
-    refusals = [garbagetruck.InvalidArgument("it was kept long ago")]
-
-    async def refuse_once(*arguments, **options):
-        if refusals:
-            raise refusals.pop()
-        await world.truck.erase(*arguments, **options)
-
-    for number, truck in (1, world.truck), (2, SimpleNamespace(erase=refuse_once, acquire=world.truck.acquire)):
-        await documented("erase")(truck, world.database, number, "test")
+    for number in 1, 2:
+        await documented("erase")(world.truck, world.database, number, "test")
     assert await world.settled() == ({}, set())
     await world.deliver([await world.plan(each, dies_after="write") for each in (1, 2)])
     assert await world.settled() == ({}, set())
@@ -233,7 +226,9 @@ async def test_i20_interrupted_erasure_can_be_repeated(world):
 
     for number, erase in ((1, die_before_erasing), (2, die_after_erasing)):
         with pytest.raises(InterruptedError):
-            await documented("erase")(SimpleNamespace(erase=erase), world.database, number, "test")
+            await documented("erase")(
+                SimpleNamespace(erase=erase, acquire=world.truck.acquire), world.database, number, "test"
+            )
         await documented("erase")(world.truck, world.database, number, "test")
     assert await world.settled() == ({3: "kept"}, {3})
 

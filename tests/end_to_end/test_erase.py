@@ -78,33 +78,6 @@ def test_the_advised_commands_show_an_erasure_and_cancel_it(run, truck, root):
     assert copies(root, "held")
 
 
-def test_i20_a_prefix_names_what_is_still_in_the_trash(run, truck, root):
-    for name in "ab":
-        truck.release(lease(truck, root, f"users/4/{name}", f"4{name}"))
-        until(lambda name=name: truck.resources.explain(f"users/4/{name}").resource.state == "cleaned")
-    erase = "erase --prefix users/4/ --reason request --yes"
-    assert re.search("users/4/a .*users/4/b ", run(erase, exits=4)[1], re.DOTALL)
-    lease(truck, root, "users/4/c", "4c")
-    assert re.search("still be in a trash.*users/4/a .*users/4/b ", run(erase)[1], re.DOTALL)
-    run(f"erase {root}/4a --reason request --yes")
-    assert "users/4/a" not in run(erase, exits=4)[1]
-    run(f"{erase} users/4/b")
-    run(erase)
-    assert copies(root, "4a") + copies(root, "4b") + copies(root, "4c") == []
-
-
-def test_a_prefix_covers_tracked_resources_only(run, truck, root):
-    for name in ("users/17/a", "users/17/kept", "users/170/b"):
-        taken = lease(truck, root, name, name.replace("/", "-"))
-        if "kept" in name:
-            truck.release(taken, keep_resource=True)
-    printed, note = run("erase --prefix users/17/ --reason request --yes")
-    assert (printed, "Kept files have to be named" in note) == (f"users/17/a is erased: {root}/users-17-a\n", True)
-    assert sorted(each.name for each in root.glob("users-*")) == ["users-17-kept", "users-170-b"]
-    run("erase --prefix users/17/ --reason request --yes")
-    run("erase --prefix users/18/ --reason request --yes", exits=4)
-
-
 def test_i1_a_copy_of_the_root_does_not_stand_for_the_root(run, truck, root, tmp_path):
     (root / "original").touch()
     backup = shutil.copytree(root, tmp_path / "backup")

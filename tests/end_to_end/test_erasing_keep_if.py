@@ -101,16 +101,46 @@ def site(tmp_path_factory):
             yield Site(cluster, database, truck)
 
 
-def test_i20_keep_if_delays_an_erasure_and_keeps_nothing(site):
+def test_i20_row_that_keep_if_finds_refuses_an_erasure(site):
     path = site.add_upload("kept")
+    for thing in path, f"uploads/{path.name}":
+        with pytest.raises(garbagetruck.TargetInUse, match=r"nothing was marked.*it is confirmed"):
+            site.truck.erase(thing, reason="request 7")
+    assert "it is confirmed" in "".join(site.line("erase --dry-run", str(path), exits=5))
+    with site.truck.use(path):
+        assert site.explain(path).resource.erasure is None
+    site.run("UPDATE uploads SET state = 'pending' WHERE id = $1", path.name)
+    site.erase(path)
+    assert not site.run("SELECT FROM uploads WHERE id = $1", path.name)
+
+
+def test_i20_keep_if_that_cannot_be_asked_refuses_an_erasure(site):
+    path = site.add_upload("pending")
+    site.run("ALTER TABLE uploads RENAME TO away")
+    try:
+        with pytest.raises(garbagetruck.Unavailable, match="nothing was marked"):
+            site.truck.erase(path, reason="request 7", timeout=2)
+    finally:
+        site.run("ALTER TABLE away RENAME TO uploads")
+    assert site.explain(path).resource.erasure is None
+
+
+def test_i20_row_that_comes_after_the_mark_delays_an_erasure_and_keeps_nothing(site):
+    path = site.add_upload("pending")
+    with site.truck.use(path):
+        site.mark(path, "lease")
+        site.run("UPDATE uploads SET state = 'kept' WHERE id = $1", path.name)
     site.mark(path, "it is confirmed")
     site.cancel(path)
     story = site.explain(path)
     assert (story.resource.state, story.kept) == ("orphaned", False)
-    site.mark(path, "it is confirmed")
-    site.run("UPDATE uploads SET state = 'pending' WHERE id = $1", path.name)
-    site.erase(path)
-    assert not site.run("SELECT FROM uploads WHERE id = $1", path.name)
+
+
+def test_dry_run_says_that_a_query_kept_the_file(site):
+    path = site.add_upload("kept")
+    site.truck.cleanups.now(f"uploads/{path.name}", reason="a test")
+    until(lambda: site.explain(path).kept)
+    assert "a query kept it" in site.line("erase --dry-run", str(path))[0]
 
 
 def test_i20_keep_if_between_two_batches_delays_an_erasure(site):

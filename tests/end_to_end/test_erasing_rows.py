@@ -58,6 +58,17 @@ def test_i20_row_that_no_survey_has_seen_refuses_an_erasure(site, flags):
     assert (file.exists(), explain(site, file).resource) == (True, None)
 
 
+def test_i19_refused_erasure_leaves_a_shared_file_to_its_other_row(site, photo):
+    site.drop(photo)
+    site.save(photo)  # Of two rows, this one is left.
+    with pytest.raises(garbagetruck.TargetInUse, match="nothing was marked"):
+        site.truck.erase(photo, reason="request 7")
+    with site.truck.use(photo):
+        site.drop(photo)
+    site.advance("6d")
+    assert (photo.exists(), explain(site, photo).rows[0].standing) == (True, "waiting")
+
+
 def test_i20_erasure_waits_for_no_survey_and_no_undo_window(site, photo):
     site.drop(photo)
     assert "would be erased" in site.line("erase --reason test --dry-run", str(photo))[0]

@@ -143,6 +143,7 @@ def test_i20_nothing_enters_a_folder_that_is_being_erased(app, eraser, admin, fo
     with app.temp_file(old) as first:  # The client now remembers the folder.
         pass
     until(lambda: admin.resources.get(str(first)).state == "cleaned")
+    admin.acquire(str(old), ttl="7d", cleanup=Cleanup("file", path=old))
     with app.temp_file(folder) as other, eraser.paused():
         erasure = eraser.mark(old)
         refuses(GONE, app.use, old / "part")

@@ -407,6 +407,7 @@ class MachineDriver:
         seen = self.machine.resource(self.namespace, name)
         generation = seen.generation if isinstance(seen, Resource) else 0
         asked = (self.at_ms, self.namespace, request_id, "operator", name, "request 4711", name)
+        flags.setdefault("may_be_folder", not cleanups)
         return EraseResource(*asked, generation, cleanups, **flags)
 
     def erase(self, name: str = "r", *cleanups: CleanupSpec, **flags: bool) -> int:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.erasing import locations, plans, traces
+from garbagetruck.cluster.api.erasing import keepers, locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers
 from garbagetruck.cluster.machine.cleaning import Obstacle
@@ -106,6 +106,7 @@ async def describe_plan(call: Call, plan: Plan, operation: EraseResource) -> era
     failures = []
     for target, cleanup in zip(message.targets, plan.cleanups, strict=True):
         target.is_kept = machine.has_keeps_at(cleanup.target) or bool(resource and machine.kept_by(resource))
+        target.kept_by = await keepers.describe_keeper(call, cleanup.target)
         target.is_folder = locations.is_prefix(cleanup)
         search = await traces.search(call, cleanup)
         if found := search.traces:

@@ -2,38 +2,40 @@
 
 Invariants:
 - The store is asked only about what the grant's `cleanups` cover, or about an erasure that the caller may see.
-- A folder or prefix that is there now is erased only if it has a resource, or was kept.
-- A path marks its resource only if that has no other file or object.
+- A folder or prefix is erased only if a resource tracks it, or if `--prefix` has emptied it.
 - A refusal names only resources that the caller may see.
 """
 
-from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.erasing import locations, plans, traces
+from garbagetruck.cluster.api.erasing import locations, plans, traces, tracked
 from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.erasing.traces import Search
-from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.machine.records import Resource, Tombstone
 from garbagetruck.cluster.machine.records.outcomes import Reason
 
 
-async def find(call: Call, address: Address, leased_as: str = "") -> Found | None:
+async def find(call: Call, address: Address, leased_as: str = "", *, takes_folder: bool = False) -> Found | None:
     """Return what is to be erased at the address, or None if there is no trace of anything.
 
     `leased_as` is a spelling of the path that is the name of a resource without a cleanup. Its leases are waited for.
+    With `takes_folder`, the address may be a folder or prefix that no resource tracks, and all in it is erased.
     """
     if owner := plans.find_owner(call, address.target):
-        return _plan_for_owner(call, address, owner)
+        return await _plan_for_owner(call, address, owner)
     _refuse_part_of_leased_folder(call, address)
     if not locations.may_delete(call, address.cleanup) and (erased := await _confirm_erasure(call, address)):
         return erased
     plans.require_right_to_delete(call, address.cleanup, address.location)
     plans.refuse_folder_of_place(call, address.cleanup)
     _refuse_other_resources(call, address)
-    if call.node.machine.find_keep_of_target_ms(call.namespace, address.target) is not None:
+    is_kept = call.node.machine.find_keep_of_target_ms(call.namespace, address.target) is not None
+    if not is_kept:
+        _refuse_other_namespaces(call, address)
+    if takes_folder:
+        return await _find_folder(call, address, is_kept=is_kept)
+    if is_kept:
         return await _plan_for_keep(call, address, leased_as)
-    _refuse_other_namespaces(call, address)
     return await _find_untracked(call, address, leased_as)
 
 
@@ -49,16 +51,11 @@ async def has_trace(call: Call, address: Address, *, counts_links: bool) -> bool
     return seen is not None and seen.are_found and (counts_links or not seen.is_link)
 
 
-def _plan_for_owner(call: Call, address: Address, owner: Resource) -> Plan:
+async def _plan_for_owner(call: Call, address: Address, owner: Resource) -> Plan:
     cleanup = next(each for each in owner.cleanups if each.target == address.target)
     if address.is_prefix != locations.is_prefix(cleanup):
         raise plans.build_other_kind_error(address)
-    plan = plans.plan_for_resource(call, owner, is_by_path=True)
-    has_others = any(each.target != address.target and locations.is_stored(each) for each in owner.cleanups)
-    if has_others and not owner.erasure_id:
-        problem = f"{address.location} belongs to a resource that has other files or objects, too"
-        raise errors.invalid("thing", f"{problem}; to erase all of them, name the resource {owner.name!r}")
-    return plan
+    return await tracked.plan_by_path(call, owner, address.target)
 
 
 async def _confirm_erasure(call: Call, address: Address) -> Tombstone | None:
@@ -69,17 +66,34 @@ async def _confirm_erasure(call: Call, address: Address) -> Tombstone | None:
     return None
 
 
-async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
-    address, found = await traces.search_recorded_target(call, address)
-    key = locations.switch_key_and_prefix(call, address) if address.is_prefix else None
-    if key is not None and (await traces.search(call, key.cleanup)).has_found:
-        raise plans.build_other_kind_error(address)
-    is_folder = found.traces is not None and found.traces.is_folder
-    plans.refuse_folder_of_place(call, address.cleanup, is_folder=is_folder)
+async def _find_folder(call: Call, address: Address, *, is_kept: bool) -> Plan | None:
+    found = await traces.search(call, address.cleanup)
+    if found.failure:
+        raise traces.build_no_answer_error(address, found)
+    if found.is_empty and not is_kept:
+        return None
+    plans.refuse_folder_of_place(call, address.cleanup, is_folder=True)
     plans.refuse_certain_failure(address, found)
-    name, generation = plans.choose_name(call, address, leased_as)
+    name, generation = plans.choose_name(call, address, "")
+    return Plan(
+        resource=name,
+        generation=generation,
+        cleanups=(address.cleanup,),
+        is_by_path=True,
+        may_be_folder=True,
+        must_find=not (is_kept or found.has_found),
+    )
+
+
+async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
+    """A keep does not say whether it was of a file or a folder. It is taken for that of a file."""
+    address, found = await traces.search_prefix_instead(call, address, await traces.search(call, address.cleanup))
+    _refuse_folder(call, address, found)
+    plans.refuse_certain_failure(address, found)
+    reader = call.node.machine.find_reader_of_keep(call.namespace, address.target)  # Its leases are waited for.
+    name, generation = plans.choose_name(call, address, reader or leased_as)
     # The keep may be that of a prefix. It must not end as erased because there is no object of that name.
-    may_mean_prefix = bool(found.failure) and address.match.is_in_bucket and not address.is_prefix
+    may_mean_prefix = bool(found.failure) and address.match.is_in_bucket
     if may_mean_prefix and generation:
         raise traces.build_no_answer_error(address, found)
     return Plan(
@@ -87,7 +101,6 @@ async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
         generation=generation,
         cleanups=(address.cleanup,),
         is_by_path=True,
-        may_be_folder=True,
         must_find=may_mean_prefix,
         awaits_rename=plans.awaits_rename(call, address, found),
     )
@@ -95,8 +108,7 @@ async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
 
 async def _find_untracked(call: Call, address: Address, leased_as: str) -> Found | None:
     found = await traces.search(call, address.cleanup)
-    needs_record = _is_folder(address, found) or not found.has_found
-    cleaned = await _find_last_deletion(call, address) if needs_record else None
+    cleaned = None if found.has_found else await _find_last_deletion(call, address)
     if cleaned is None or locations.is_prefix(cleaned.cleanup):
         address, found = await traces.search_prefix_instead(call, address, found)
     if cleaned is not None and address.is_prefix and not locations.is_prefix(cleaned.cleanup):
@@ -110,14 +122,11 @@ async def _find_untracked(call: Call, address: Address, leased_as: str) -> Found
     if found.is_empty and not is_known:
         return None
     _refuse_what_store_has(call, address, found)
-    if _is_folder(address, found) and cleaned is None:
-        raise _untracked_folder_error(address)
     return Plan(
         resource=name,
         generation=generation,
         cleanups=(address.cleanup,),
         is_by_path=True,
-        may_be_folder=address.is_prefix,
         must_find=not (is_known or found.has_found),
     )
 
@@ -128,11 +137,6 @@ async def _find_last_deletion(call: Call, address: Address) -> Tombstone | None:
     deletions = call.node.machine.deletions_of_target(call.namespace, address.target)
     exact = (each for each in deletions if each.cleanup.target == address.target)
     return next((each for each in exact if plans.is_visible(call, each)), None)
-
-
-def _is_folder(address: Address, found: Search) -> bool:
-    """Return True for a prefix, and for a folder of which the trash has only parts."""
-    return address.is_prefix or (found.traces is not None and found.traces.is_only_within)
 
 
 # -- Refusals ----------------------------------------------------------------------------------------------------------
@@ -173,16 +177,16 @@ def _refuse_other_namespaces(call: Call, address: Address) -> None:
 
 def _refuse_what_store_has(call: Call, address: Address, found: Search) -> None:
     seen = found.traces
-    if seen is None:
-        return
-    if seen.exists and seen.is_folder:
-        raise _untracked_folder_error(address)
-    if seen.foreign_copies and not seen.are_found:
+    if seen is not None and seen.foreign_copies and not seen.are_found:
         raise plans.refuse_other_namespace(call, f"the trash's copy of {address.location}")
+    _refuse_folder(call, address, found)
     plans.refuse_certain_failure(address, found)
 
 
-def _untracked_folder_error(address: Address) -> CallError:
-    what, parts = ("a prefix", "objects") if address.is_prefix else ("a folder", "files")
-    problem = f"{address.location} is {what} that has no resource and was not kept"
-    return errors.invalid("thing", f"{problem}; name the {parts} in it that are to be erased")
+def _refuse_folder(call: Call, address: Address, found: Search) -> None:
+    """Refuse a prefix, a folder, and a former folder of which the trash has only parts, which would be purged."""
+    seen = found.traces
+    is_folder = seen is not None and (seen.is_folder or seen.is_only_within)
+    if address.is_prefix or is_folder:
+        plans.refuse_folder_of_place(call, address.cleanup, is_folder=True)
+        raise plans.build_folder_error(address.location)

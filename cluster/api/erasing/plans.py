@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import xxhash
 
+from garbagetruck.base.commands import PROGRAM, encode_words, format_inline
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
@@ -16,6 +17,7 @@ from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombston
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 
+NAME_ITS_PATHS = "name the paths or URLs of its files instead"
 RENAME_MS_MAX = 5_000
 """How long after the keep of its destination a `keep_as` is expected to rename its file."""
 KEEP_TIME_ROUNDING_MS = 1_000
@@ -140,6 +142,14 @@ def build_other_kind_error(address: Address) -> CallError:
     other = address.location.removesuffix("/") if address.is_prefix else f"{address.location}/"
     problem = f"{address.location} is {named}, but what was leased or kept there is {known}, which has to go first"
     return errors.invalid("thing", f"{problem}; to erase that, name {other}")
+
+
+def build_folder_error(location: str) -> CallError:
+    """Return the error for a folder or prefix that no resource tracks as such. Anybody's files may be in it."""
+    words = (PROGRAM, "erase", "--prefix", f"{location.removesuffix('/')}/")
+    problem = "it is a folder or prefix that no resource tracks, so what is in it may be somebody else's"
+    message = f"thing: {problem}; to erase all of that, run {format_inline(*words)}"
+    return errors.from_reason("INVALID_ARGUMENT", message, field="thing", advice=encode_words(words))
 
 
 def refuse_folder_of_place(call: Call, cleanup: CleanupSpec, *, is_folder: bool = False) -> None:

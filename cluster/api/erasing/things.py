@@ -1,6 +1,7 @@
 """Decides whether a caller's `Thing` is a resource's name or a path, and finds what is to be erased for it.
 
 Invariants:
+- A name stands only for a resource that is tracked now. A former name never leads to a mark.
 - If the name and the path stand for different things of which the caller may know, the call is refused.
 - A name that the grant does not cover is never looked up.
 """
@@ -14,13 +15,13 @@ from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.erasing import locations, names, paths, plans, traces
+from garbagetruck.cluster.api.erasing import locations, pasts, paths, plans, traces, tracked
 from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.records import TOKEN_LIMIT, CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records import TOKEN_LIMIT, WORKER_SCHEME, CleanupSpec, Resource, Tombstone
 from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 from garbagetruck.v1.erasure_pb2 import Thing
@@ -52,26 +53,25 @@ def fingerprint(thing: Thing) -> str:
 async def find(call: Call, thing: Thing) -> Found:
     """Return what is to be erased. Raise `CallError` if there is no trace of the thing, or it may not be erased."""
     if thing.generation:
-        return await _find_listed(call, thing.text, thing.generation)
+        return await _find_listed(call, thing)
     name = _get_visible_name(call, thing)
-    tracked = plans.find_tracked(call, name)
+    resource = plans.find_tracked(call, name)
     found: Found | None = None
-    if tracked is not None and tracked.cleanup is not None:
-        found = await _find_for_resource(call, tracked)
-    elif name and not is_location(name) and names.is_remembered(call, name):
-        found = await _find_for_remembered_name(call, thing)
-    elif tracked is not None and not is_location(name):
+    if resource is not None and resource.cleanup is not None:
+        found = await _find_for_resource(call, thing, resource)
+    elif resource is not None and not _is_reader_of_path(call, thing):
+        await pasts.refuse_former_name(call, name)
         raise _no_cleanup_error(name)
     address = None if found else _resolve(call, thing)
     if address is not None:
-        found = await paths.find(call, address, name if tracked else "")
+        found = await paths.find(call, address, name if resource else "")
     if found is not None:
         await _refuse_second_meaning(call, thing, found)
         return found
-    if name and (found := await _find_by_name_at_last(call, name, is_path=address is not None)):
-        return found
-    if tracked is not None and address is None:
+    if resource is not None and address is None:
         raise _no_cleanup_error(name)
+    if name and (erased := await _find_for_former_name(call, name, address)):
+        return erased
     raise await _build_not_found_error(call, thing, address)
 
 
@@ -82,8 +82,6 @@ async def find_marked(call: Call, thing: Thing) -> Resource:
     if not thing.generation:
         candidates += [plans.find_owner(call, each.target) for each in _list_addresses(call, thing)]
     marked = {each.name: each for each in candidates if each is not None and each.erasure_id}
-    if not (marked or thing.generation) and (joined := await _find_joined_erasure(call, thing)):
-        return joined
     if len(marked) > 1:
         problem = f"{describe(thing)!r} stands for the erasures of both {' and '.join(map(repr, marked))}"
         raise errors.invalid("thing", f"{problem}; name the resource from another folder, or give the absolute path")
@@ -98,16 +96,6 @@ async def find_marked(call: Call, thing: Thing) -> Resource:
     raise errors.from_reason("RESOURCE_NOT_FOUND", f"{describe(thing)!r} {state}; nothing was cancelled", field="thing")
 
 
-async def _find_joined_erasure(call: Call, thing: Thing) -> Resource | None:
-    """Return the marked resource whose erasure `Erase` would repeat for this thing, although it has another name."""
-    try:
-        found = await find(call, thing)
-    except CallError:
-        return None
-    resource = plans.find_tracked(call, found.resource) if isinstance(found, Plan) else None
-    return resource if resource is not None and resource.erasure_id else None
-
-
 # -- Names -------------------------------------------------------------------------------------------------------------
 
 
@@ -117,46 +105,69 @@ def _get_visible_name(call: Call, thing: Thing) -> str:
     return thing.text if can_be_name and call.rights.may_see(call.namespace, thing.text) else ""
 
 
-async def _find_listed(call: Call, name: str, generation: int) -> Found:
+async def _find_listed(call: Call, thing: Thing) -> Found:
+    name = thing.text
     record = call.node.machine.resource(call.namespace, name)
     if record is None:
-        message = f"{name!r} is no longer tracked, and may have been kept since it was listed; name it to erase it"
+        await pasts.refuse_former_name(call, name)
+        message = f"{name!r} is no longer tracked, and may have been kept since it was listed; {plans.NAME_ITS_PATHS}"
         raise errors.from_reason("RESOURCE_NOT_FOUND", message, field="thing")
-    if record.generation != generation:
+    if record.generation != thing.generation:
         raise _changed_error(name)
-    if isinstance(record, Tombstone):  # Its cleanup was faster, and may have left a copy in the trash.
-        return await names.find_for_tombstone(call, record)
+    if isinstance(record, Tombstone):  # Its cleanup was faster.
+        return await _confirm_nothing_left(call, record)
     if record.cleanup is None:
         raise _no_cleanup_error(name)
-    return plans.plan_for_resource(call, record)
+    return await _plan_for_resource(call, thing, record)
 
 
-async def _find_for_resource(call: Call, resource: Resource) -> Found | None:
+async def _find_for_resource(call: Call, thing: Thing, resource: Resource) -> Found | None:
     """Return the plan for a resource with a cleanup. A guest owns no target, so it stands for its file."""
     assert resource.cleanup is not None
-    if not is_location(resource.name) and call.node.machine.keeps_other_targets(resource):
-        problem = f"{resource.name!r} is tracked, but other files were kept under this name earlier"
-        raise errors.invalid("thing", f"{problem}; name their paths or URLs, and then erase the name again")
     address = locations.find_address_of(call, resource.cleanup) if resource.is_guest else None
-    return await paths.find(call, address) if address else plans.plan_for_resource(call, resource)
+    return await (paths.find(call, address) if address else _plan_for_resource(call, thing, resource))
 
 
-async def _find_for_remembered_name(call: Call, thing: Thing) -> Found | None:
-    """Return what a kept or cleaned name stands for, or None if that is just the path which the caller has given."""
-    hint = next(iter(_list_addresses(call, thing)), None)
-    record = call.node.machine.resource(call.namespace, thing.text)
-    was_at_path = isinstance(record, Tombstone) and hint and _list_targets(record) == [hint.target]
-    return None if was_at_path else await names.find(call, thing.text, hint)
+async def _plan_for_resource(call: Call, thing: Thing, resource: Resource) -> Plan:
+    named = [each.target for each in _list_addresses(call, thing)] if is_location(thing.text) else []
+    stored = [each.target for each in resource.cleanups if locations.is_stored(each)]
+    if len(stored) == 1 and stored[0] in named:
+        return await tracked.plan_by_own_location(call, resource)
+    return await tracked.plan_by_name(call, resource)
 
 
-async def _find_by_name_at_last(call: Call, name: str, *, is_path: bool) -> Found | None:
-    """Look for a name after its path has shown no trace. A history that is away does not hide a misspelt path."""
+def _is_reader_of_path(call: Call, thing: Thing) -> bool:
+    """Return True if the text, which is the name of a resource without a cleanup, stands for a path as well."""
+    machine = call.node.machine
+    targets = (each.target for each in _list_addresses(call, thing))
+    return is_location(thing.text) or any(
+        machine.is_kept_under_name(call.namespace, thing.text, each) for each in targets
+    )
+
+
+async def _find_for_former_name(call: Call, name: str, address: Address | None) -> Tombstone | None:
+    """Return the record of the name's erasure, or None if the name is unknown. Refuse any other former name.
+
+    `address` is where the name leads as a path, of which there is no trace.
+    """
+    record = call.node.machine.resource(call.namespace, name)
+    if isinstance(record, Tombstone) and record.erasure_id:
+        return await _confirm_nothing_left(call, record)
     try:
-        return await names.find(call, name)
+        await pasts.refuse_former_name(call, name, address.target if address else "")
     except OperatingError:
-        if is_path and is_location(name):
-            return None
-        raise
+        if address is None or not is_location(name):  # A history that is away does not hide a misspelt path.
+            raise
+    return None
+
+
+async def _confirm_nothing_left(call: Call, cleaned: Tombstone) -> Tombstone:
+    """Return the tombstone, unless something of its name may be left. An erasure has left nothing at its own paths."""
+    cleanups = plans.list_cleanups(cleaned)
+    if not cleaned.erasure_id and any(each.target.startswith(f"{WORKER_SCHEME}:") for each in cleanups):
+        await pasts.refuse_former_name(call, cleaned.name)  # No node can see what a worker has left.
+    await pasts.refuse_leftovers(call, cleaned.name, cleanups if cleaned.erasure_id else ())
+    return cleaned
 
 
 # -- Paths -------------------------------------------------------------------------------------------------------------
@@ -176,10 +187,6 @@ def _list_addresses(call: Call, thing: Thing) -> list[Address]:
     with suppress(CallError):
         found.append(locations.resolve_text(call, thing.text))
     return [each for each in found if each is not None]
-
-
-def _list_targets(found: Found) -> list[str]:
-    return [each.target for each in plans.list_cleanups(found)]
 
 
 # -- Refusals ----------------------------------------------------------------------------------------------------------
@@ -212,7 +219,7 @@ def _changed_error(name: str) -> CallError:
 
 def _no_cleanup_error(name: str) -> CallError:
     problem = f"resource {name!r} has no cleanup, so the cluster does not know what it stands for"
-    return errors.invalid("thing", f"{problem}; {names.NAME_ITS_PATHS}")
+    return errors.invalid("thing", f"{problem}; {plans.NAME_ITS_PATHS}")
 
 
 async def _build_not_found_error(call: Call, thing: Thing, address: Address | None) -> CallError:

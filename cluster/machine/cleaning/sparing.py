@@ -48,7 +48,7 @@ def keep_whole_resource(state: State, resource: Resource, because: str) -> Clean
     if _is_partly_deleted(state, resource):
         dead_letter = retries.make_dead_letter(state, resource, sentences.describe_keep_after_partial_deletion(because))
         return CleanupReported(dead_letter.state, 0)
-    keeping.remember(state, resource)
+    keeping.remember(state, resource, is_by_handler=True)
     for _ in resource.cleanups_left:
         counters.update_outcome_counters(state, resource, KEPT)
     detail = sentences.describe_kept_by_handler(resource.cleanup.handler, because)

@@ -53,7 +53,7 @@ def _mark(state: State, operation: EraseResource) -> None:
         actor=operation.actor,
         reason=operation.reason,
         requested_ms=state.clock_ms,
-        may_be_folder=operation.may_be_folder or not given,
+        may_be_folder=operation.may_be_folder or not (given or state.features.facts_for_erasures),
         must_find=operation.must_find and not isinstance(earlier, Resource),
         kept_fingerprints=keeping.list_kept_fingerprints(state, resource.cleanups or given),
         set_aside=tuple(each for each in resource.leases if each not in finishing),

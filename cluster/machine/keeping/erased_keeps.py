@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 from garbagetruck.cluster.machine.state.tables.keep_table import NOTHING
 
-_ERASE_READERS = "erase that resource by its name instead, or try again when those leases have ended"
+_ERASE_READERS = "try again when those leases have ended"
 
 
 def check_erasure(

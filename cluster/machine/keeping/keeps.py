@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.tables.keep_table import NOTHING, Keep, unpack_keeps
 
 
-def remember(state: State, resource: Resource) -> None:
+def remember(state: State, resource: Resource, *, is_by_handler: bool = False) -> None:
     """Record the resource's name, and the targets of its remaining cleanups, as permanent.
 
     Nothing is recorded if the cluster has no memory budget for keeps.
@@ -24,7 +24,9 @@ def remember(state: State, resource: Resource) -> None:
     is_named_by_path = resource.steps is None and (resource.name.startswith("/") or "://" in resource.name)
     if state.features.erasures and not is_named_by_path:
         state.recent_keeps.discard(resource.key)  # so that the table stays sorted by time
-        state.recent_keeps.put(resource.key, RecentKeep(*resource.key, resource.cleanups_left, state.clock_ms))
+        is_by_handler = is_by_handler and state.features.facts_for_erasures
+        recent = RecentKeep(*resource.key, resource.cleanups_left, state.clock_ms, is_by_handler)
+        state.recent_keeps.put(resource.key, recent)
 
 
 def remember_name(state: State, namespace: str, name: str) -> None:

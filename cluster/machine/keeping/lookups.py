@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from garbagetruck.cluster.machine.keeping import hashing
-from garbagetruck.cluster.machine.records import CleanupSpec, Resource, ResourceKey
+from garbagetruck.cluster.machine.records import CleanupSpec, RecentKeep, Resource, ResourceKey
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 from garbagetruck.cluster.machine.state.tables.keep_table import FINGERPRINT_BYTES, NOTHING, unpack_keeps
@@ -157,19 +157,43 @@ def find_keep_of_target_ms(state: State, namespace: str, target: str) -> int | N
     return max((each.kept_s * 1_000 for each in found), default=None)
 
 
-def select_targets_of_name(state: State, key: ResourceKey, guesses: Iterable[str]) -> list[str]:
-    """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
-    kept = _find_targets_of_name(state, key)
-    selected = [each for each in dict.fromkeys(guesses) if hashing.target_fingerprints(state, each).itself in kept]
-    return selected if len(selected) == len(kept) else []
+def find_nearest_keep(state: State, namespace: str, target: str) -> str:
+    """Return the target if the namespace has kept it, or else the closest folder around it that it has, or ""."""
+    kept = [
+        each for each in (target, *parent_paths(target)) if find_keep_of_target_ms(state, namespace, each) is not None
+    ]
+    return max(kept, key=len, default="")
 
 
-def has_other_targets(state: State, resource: Resource) -> bool:
-    """Return True if a target that is not one of the resource's is kept under its name."""
-    if not is_name_kept(state, *resource.key):
+def find_recent_keep(state: State, namespace: str, target: str) -> RecentKeep | None:
+    """Return the record of the namespace's last keep of the target, or None if `recent_keeps` does not have it."""
+    kept_ms = find_keep_of_target_ms(state, namespace, target)
+    for each in reversed(state.recent_keeps.rows.values()):
+        if kept_ms is None or each.kept_ms < kept_ms:
+            break
+        if each.namespace == namespace and any(cleanup.target == target for cleanup in each.cleanups):
+            return each
+    return None
+
+
+def find_reader_of_keep(state: State, namespace: str, target: str) -> str:
+    """Return the name of a resource whose holders are reading this kept target, or "". This scans all such readers."""
+    fingerprint = hashing.target_fingerprints(state, target).itself
+    readings = (each for each in state.readings.values() if each.namespace == namespace)
+    return next((each.name for each in readings if fingerprint in each.fingerprints), "")
+
+
+def is_kept_under_name(state: State, key: ResourceKey, target: str) -> bool:
+    """Return True if exactly this target is kept, under this name."""
+    return hashing.target_fingerprints(state, target).itself in _find_targets_of_name(state, key)
+
+
+def has_other_targets(state: State, key: ResourceKey, targets: Iterable[str]) -> bool:
+    """Return True if a target that is not one of these is kept under the name."""
+    if not is_name_kept(state, *key):
         return False
-    own = {hashing.target_fingerprints(state, each.target).itself for each in resource.cleanups}
-    return not _find_targets_of_name(state, resource.key) <= own
+    known = {hashing.target_fingerprints(state, each).itself for each in targets}
+    return not _find_targets_of_name(state, key) <= known
 
 
 def _find_targets_of_name(state: State, key: ResourceKey) -> set[bytes]:

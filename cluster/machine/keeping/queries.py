@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from garbagetruck.cluster.machine.keeping import budget, lookups
 from garbagetruck.cluster.machine.keeping.budget import KeepFacts
-from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records import CleanupSpec, RecentKeep, Resource, Tombstone
 from garbagetruck.cluster.machine.state.reader import StateReader
 
 
@@ -39,22 +39,30 @@ class KeepQueries(StateReader):
         """Return when the namespace last kept exactly this target, in whole seconds, or None."""
         return lookups.find_keep_of_target_ms(self._state, namespace, target)
 
-    def find_keep_of_name_ms(self, namespace: str, name: str) -> int | None:
-        """Return when a resource of this name was first kept, in whole seconds, or None."""
-        return lookups.oldest_keep_of_name_ms(self._state, namespace, name)
+    def find_nearest_keep(self, namespace: str, target: str) -> str:
+        """Return the target if the namespace has kept it, or else the closest folder around it that it has, or ""."""
+        return lookups.find_nearest_keep(self._state, namespace, target)
 
-    def select_targets_of_kept_name(self, namespace: str, name: str, guesses: Iterable[str]) -> list[str]:
-        """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
-        return lookups.select_targets_of_name(self._state, (namespace, name), guesses)
+    def find_recent_keep(self, namespace: str, target: str) -> RecentKeep | None:
+        """Return the record of the target's last keep, if that was recent. This scans the later records."""
+        return lookups.find_recent_keep(self._state, namespace, target)
 
-    def guess_cleanups_of_kept_name(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
+    def list_recently_kept(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
         """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
         recent = self._state.recent_keeps.get((namespace, name))
         return () if recent is None else recent.cleanups
 
-    def keeps_other_targets(self, resource: Resource) -> bool:
-        """Return True if a target that is not one of the resource's is kept under its name."""
-        return lookups.has_other_targets(self._state, resource)
+    def find_reader_of_keep(self, namespace: str, target: str) -> str:
+        """Return the name of a resource without a cleanup whose holders are reading this kept target, or ""."""
+        return lookups.find_reader_of_keep(self._state, namespace, target)
+
+    def is_kept_under_name(self, namespace: str, name: str, target: str) -> bool:
+        """Return True if exactly this target is kept, under this name."""
+        return lookups.is_kept_under_name(self._state, (namespace, name), target)
+
+    def keeps_other_targets(self, namespace: str, name: str, targets: Iterable[str]) -> bool:
+        """Return True if a target that is not one of these is kept under the name."""
+        return lookups.has_other_targets(self._state, (namespace, name), targets)
 
     def get_keep_statistics(self) -> KeepFacts:
         """Return how many records of permanent targets there are, their memory use, and how far back they go."""

@@ -23,7 +23,7 @@ class Erasure(Record, frozen=True):
     reason: str
     requested_ms: int
     may_be_folder: bool = True
-    """False if the thing had no resource and was not kept, so that a folder at its path must not be deleted."""
+    """False if the thing is a file, so that a folder at its path must not be deleted."""
     must_find: bool = False
     """True as long as nobody has seen a trace of the thing. If that lasts, the erasure ends as not found."""
     steps_erased: int = 0

@@ -160,6 +160,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     },
     CLAIMED: {
         "change_holds": CLAIMED,  # An operator's new hold is allowed only while the cleanup deletes row batches.
+        "mark_replaced": CLAIMED,
         "mark_for_erasure": CLAIMED,
         "repeat_cleanups": DUE,
         "end_grace": CLAIMED,
@@ -434,7 +435,7 @@ def set_guest(state: State, resource: Resource, *, is_guest: bool) -> Resource:
 
 
 def mark_replaced(state: State, resource: Resource) -> Resource:
-    """Record that a `keep_as` puts another file at an unclaimed resource's target. The revision is unchanged."""
+    """Record that a `keep_as` puts another file at the resource's target. The revision is unchanged."""
     return _apply_transition(state, "mark_replaced", resource, replace(resource, is_replaced=True), revisions=0)
 
 

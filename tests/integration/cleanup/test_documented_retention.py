@@ -133,17 +133,17 @@ def test_newest_five_builds_survive_racing_prunes(desk, builds):
 
 
 @pytest.mark.long
-def test_kept_file_is_erased_by_its_name_once_nobody_reads_it(desk):
+def test_kept_file_is_erased_by_its_path_once_nobody_reads_it(desk):
     keep, read, _ = desk.section("Keep for good")
     look, erase = desk.section("Erase a file")
     desk.run(keep, read)
     assert "17.png (kept)" in desk.run(look)
-    desk.run(f"{erase.replace('-n datasets', '')} # exits 4")
+    assert "another namespace" in desk.run(f"{erase.replace('-n datasets', '')} # exits 5")
     with desk.running(read) as reader:
         assert "is not erased yet" in desk.run(f"{erase} --timeout 2s # exits 5")
         assert desk.left() == {"17.png"}
         reader.end()
-    assert "users/17/avatar is erased: " in desk.run(erase)
+    assert "17.png is erased" in desk.run(erase)
     assert not desk.left()
     assert "17.png" not in desk.run("garbagetruck trash list --root garbagetruck-data/files -o name")
     desk.run(f"{read} # exits 4")
@@ -173,5 +173,5 @@ def test_only_an_erasure_purges_earlier_copies_from_the_trash(tmp_path):
         assert "trash purge" in desk.run(*now)
         until(lambda: not (desk.files / "17.jpg").exists())
         assert trashed() == ["17.jpg", "170.jpg"], "only the earlier version"
-        desk.run(erase.replace("avatar", "photo"))
+        desk.run(erase.replace("17.png", "17.jpg"))
         assert trashed() == ["170.jpg"]

@@ -4,10 +4,8 @@ import pytest
 
 from garbagetruck.cluster.api.erasing import traces
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine import eviction
 from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
 from tests.support.history import Recorded, row
-from tests.unit.api.buckets import DRAWN
 from tests.unit.api.erasing.site import WAITING, list_locations, served
 
 
@@ -37,21 +35,29 @@ async def test_object_is_found_by_its_old_versions(site):
 async def test_untracked_prefix_and_root_are_refused(site):
     await site.bucket.write("tmp/job/1")
     for slash in "", "/":
-        assert "a prefix that has no resource" in await site.refuse(f"{site.url}/job{slash}")
+        assert f"--prefix {site.url}/job/" in await site.refuse(f"{site.url}/job{slash}")
         assert (await site.refuse(f"{site.url}{slash}")).startswith("INVALID_ARGUMENT")
 
 
-async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site, monkeypatch):
-    await site.keep("recent", blob(prefix="tmp/recent/"))
-    assert list_locations(await site.erase("recent", dry_run=True)) == [f"{site.url}/recent/"]
-    monkeypatch.setattr(eviction, "RECENT_KEEPS_BYTES_MAX", 0)
+async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site):
     await site.bucket.write("tmp/job/1")
     await site.keep("job", blob(prefix="tmp/job/"))
-    target = (await site.erase(f"{site.url}/job/", dry_run=True)).targets[0].target
-    await Recorded(site.api).add(row("job", handler="blobs", target=target, outcome="kept"))
-    for thing in "job", f"{site.url}/job":
-        assert f"name {site.url}/job/" in await site.refuse(thing)
-    assert list_locations(await site.erase(f"{site.url}/job/")) == [f"{site.url}/job/"]
+    assert (await site.refuse("job")).endswith(f"{site.url}/job/")
+    for slash in "", "/":
+        assert f"--prefix {site.url}/job/" in await site.refuse(f"{site.url}/job{slash}")
+
+
+@pytest.mark.parametrize("source", ["tombstone", "history"])
+@pytest.mark.parametrize(("old", "key"), [("v1", "v1"), ("v1/", "v1/part")])
+async def test_i20_name_is_refused_while_an_earlier_url_has_versions(site, source, old, key):
+    cleanup = blob(key="tmp/v1") if old == key else blob(prefix="tmp/v1/")
+    await site.bucket.write(f"tmp/{key}")
+    await site.bucket.client.delete_object(Bucket=site.bucket.name, Key=f"tmp/{key}")
+    await site.clean("job" if source == "tombstone" else "other", cleanup)
+    if source == "history":
+        await Recorded(site.api).add(row("job", handler="blobs", target=site.resource("other").cleanup.target))
+    await site.lease("job", blob(key="tmp/v2"))
+    assert (await site.refuse("job")).endswith(f": {site.url}/{old}")
 
 
 async def test_i20_keep_must_be_found_if_the_bucket_cannot_tell_object_from_prefix(site, monkeypatch):
@@ -64,36 +70,27 @@ async def test_i20_keep_must_be_found_if_the_bucket_cannot_tell_object_from_pref
     assert site.machine.erasure(site.resource(erasure.resource)).must_find
 
 
-async def test_kept_prefix_with_a_drawn_name_needs_no_slash(site):
-    await site.bucket.write(f"tmp/{DRAWN}/1")
-    await site.keep("job", blob(prefix=f"tmp/{DRAWN}/"))
-    assert list_locations(await site.erase(f"{site.url}/{DRAWN}")) == [f"{site.url}/{DRAWN}/"]
-
-
 async def test_i1_absent_object_never_stands_for_the_objects_below_it(site):
     for each in "kept", "cleaned":
         await site.bucket.write(f"tmp/{each}/in-use")
     await site.keep("kept", blob(key="tmp/kept"))
-    assert "is no object" in await site.refuse(f"{site.url}/kept")
+    assert "--prefix" in await site.refuse(f"{site.url}/kept")
     await site.clean("cleaned", blob(key="tmp/cleaned"))
-    for thing in "cleaned", f"{site.url}/cleaned":
-        assert list_locations(await site.erase(thing, dry_run=True)) == [f"{site.url}/cleaned"]
+    assert list_locations(await site.erase(f"{site.url}/cleaned", dry_run=True)) == [f"{site.url}/cleaned"]
 
 
-@pytest.mark.parametrize("standing", ["lease", "keep"])
-async def test_i20_object_is_never_taken_for_an_empty_prefix(site, standing):
+@pytest.mark.parametrize(("standing", "words"), [("lease", "name {url}/a"), ("keep", "--prefix")])
+async def test_i20_object_is_never_taken_for_an_empty_prefix(site, standing, words):
     await site.bucket.write("tmp/a")
     await getattr(site, standing)("a", blob(key="tmp/a"))
-    assert (await site.refuse(f"{site.url}/a/")).endswith(f"name {site.url}/a")
+    assert words.format(url=site.url) in await site.refuse(f"{site.url}/a/")
 
 
-async def test_cleaned_prefix_loses_its_old_versions(site):
+async def test_cleaned_prefix_with_old_versions_needs_prefix(site):
     await site.bucket.write("tmp/job/1")
     await site.bucket.client.delete_object(Bucket=site.bucket.name, Key="tmp/job/1")
-    assert "a prefix that has no resource" in await site.refuse(f"{site.url}/job/")
     await site.clean("job", blob(prefix="tmp/job/"))
-    for thing in "job", f"{site.url}/job/":
-        assert list_locations(await site.erase(thing, dry_run=True)) == [f"{site.url}/job/"]
+    assert f"--prefix {site.url}/job/" in await site.refuse(f"{site.url}/job/")
 
 
 async def test_i1_object_never_stands_for_the_leased_prefix_of_its_name(site):

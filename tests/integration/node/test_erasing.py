@@ -33,16 +33,16 @@ async def end_lease(truck, root, name, path, *, keep):
 
 async def test_i20_kept_untracked_and_trashed_things_are_erased(node):
     truck, root = node
-    await end_lease(truck, root, "draft", "by-name", keep=False)
+    await end_lease(truck, root, "draft", "draft", keep=False)
     await end_lease(truck, root, "old", "by-path", keep=False)
     await end_lease(truck, root, "new", "by-path", keep=True)
     async with truck.temp_dir(root) as folder, truck.temp_file(root) as file:
         write(folder.path, "a")
-        await folder.keep()
+        await folder.hand_over("7d")
         file.path.write_text("content")
         await file.keep_as(root / "renamed")
-    assert in_trash(root) == ["by-name", "by-path"]
-    things = ["draft", root / "by-path", str(write(root, "untracked")), folder.path, f"file://{root}/renamed"]
+    assert in_trash(root) == ["by-path", "draft"]
+    things = [root / "draft", root / "by-path", str(write(root, "untracked")), folder.path, f"file://{root}/renamed"]
     for _ in range(2):
         await asyncio.gather(*(truck.erase(each, reason="asked for", timeout=60) for each in things))
     assert in_trash(root) == []
@@ -59,9 +59,24 @@ async def test_fresh_keep_without_a_file_is_erased_after_a_wait(node):
     assert (await truck.erase(root / "a", reason="asked for", timeout=60)).resource == f"{root}/a"
 
 
-@pytest.mark.long
-async def test_kept_name_is_found_as_soon_as_the_history_has_it(node):
+async def test_i1_kept_name_does_not_erase_the_file_that_has_taken_its_path(node):
     truck, root = node
-    await end_lease(truck, root, "photo", "a", keep=True)
-    await truck.erase("photo", reason="asked for", timeout=60)
-    assert not (root / "a").exists()
+    await end_lease(truck, root, "ann", "avatar", keep=True)
+    async with truck.temp_file(root) as file:
+        file.path.write_text("Bob")
+        await file.keep_as(root / "avatar")
+    with pytest.raises(garbagetruck.InvalidArgument, match=f"somebody else's: {root}/avatar"):
+        await truck.erase("ann", reason="asked for", timeout=60)
+    assert (root / "avatar").read_text() == "Bob"
+
+
+async def test_i20_name_with_two_paths_is_erased_as_advised(node):
+    truck, root = node
+    await end_lease(truck, root, "avatar", "v1", keep=False)
+    cleanups = [garbagetruck.Cleanup("uploads", path=str(write(root, each))) for each in ("v2", "v2-small")]
+    await truck.acquire("avatar", holder="tests", ttl="7d", cleanup=cleanups)
+    with pytest.raises(garbagetruck.InvalidArgument) as raised:
+        await truck.erase("avatar", reason="asked for", timeout=60)
+    for each in raised.value.message.rpartition(": ")[2], "avatar", "avatar":
+        await truck.erase(each, reason="asked for", timeout=60)
+    assert (in_trash(root), list(root.glob("v*"))) == ([], [])

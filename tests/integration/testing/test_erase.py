@@ -18,7 +18,6 @@ def calls(request, cluster):
 def test_files_in_every_state_are_erased(cluster, calls):
     with calls.temp_file() as kept, calls.temp_file() as sent, calls.temp_file() as left, calls.temp_dir() as work:
         kept.keep()
-        work.keep()
         ticket = sent.hand_over("7d")
     (untracked := cluster.root / "untracked").touch()
     for thing in (kept, sent.path, str(left), work, untracked):
@@ -27,6 +26,14 @@ def test_files_in_every_state_are_erased(cluster, calls):
     assert list(cluster.root.glob("[!.]*")) == []
     with pytest.raises(Gone), calls.use(ticket):
         pass
+
+
+def test_i1_a_kept_folder_is_refused(cluster):
+    with garbagetruck.temp_dir() as work:
+        work.keep()
+    with pytest.raises(InvalidArgument, match="--prefix"):
+        garbagetruck.erase(work, **FOR_EVER)
+    assert work.path.is_dir()
 
 
 def test_an_open_block_delays_it_until_a_later_advance(cluster, calls):

@@ -1,15 +1,15 @@
 """What `Erase` finds at a path, and what it refuses there."""
 
 import asyncio
+import shlex
 from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.references import NoReferences
 from tests.support.waiting import eventually
 from tests.unit.api.declared import PHOTOS
-from tests.unit.api.erasing.site import ERASED, HOST, INDEX, WAITING, list_locations, served
+from tests.unit.api.erasing.site import ERASED, HOST, INDEX, WAITING, list_locations
 
 SPELLINGS = ["{root}/a b", "{root}//./a b/", "file://{root}/a%20b", "file:{root}/a b"]
 
@@ -38,37 +38,42 @@ async def test_path_through_a_link_is_the_file_that_the_client_has_found(site):
     assert list_locations(await site.erase(site.root / "cur/f", place=site.place("real/f"))) == [path]
 
 
-@pytest.mark.parametrize("thing", ["{root}/album", "album"])
-async def test_kept_folder_gets_the_handler_that_deletes_folders(tmp_path, thing):
-    root = tmp_path.resolve() / "shared"
-    (root / "album").mkdir(parents=True)
-    options = {"a": {}, "b": {"directories": True}, "c": {}}
-    handlers = [
-        HandlerSettings(name=name, kind="file", options={"roots": [str(root)], **more})
-        for name, more in options.items()
-    ]
-    async with served(tmp_path.resolve() / "root", *handlers) as site:
-        await site.keep("album", {"handler": "b", "parameters": {"path": "album"}})
-        erasure = await site.erase(thing.format(root=root))
-        assert site.resource(erasure.resource).cleanup.handler == "b"
+@pytest.mark.parametrize("was", ["file", "folder"])
+async def test_i1_kept_path_that_is_a_folder_needs_prefix(site, was):
+    site.write("a b" if was == "file" else "a b/own")
+    await site.keep("photo", "a b")
+    if was == "file":
+        (site.root / "a b").unlink()
+    site.write("a b/other")
+    advised = shlex.quote(f"{site.root}/a b/")
+    assert (await site.refuse(site.root / "a b")).endswith(f"`garbagetruck erase --prefix {advised}`")
 
 
-async def test_dry_run_says_that_a_kept_file_has_become_a_folder(site):
+@pytest.mark.parametrize("standing", ["keep", "lease"])
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_i1_erasure_of_a_file_takes_no_folder_that_comes_after_the_mark(site, standing, by_name):
     path = site.write("a")
-    await site.keep("photo", "a")
-    assert not (await site.erase(path, dry_run=True)).targets[0].is_folder
-    (site.root / "a").unlink()
-    site.write("a/other")
-    assert (await site.erase(path, dry_run=True)).targets[0].is_folder
+    name = "photo" if standing == "lease" else path
+    await getattr(site, standing)(name, "a")
+    erasure = await site.erase(name if by_name else path)
+    assert not site.machine.erasure(site.resource(erasure.resource)).may_be_folder
 
 
-@pytest.mark.parametrize("thing", ["{root}/a", "photo"])
-async def test_link_at_a_kept_path_is_refused(site, thing):
+@pytest.mark.parametrize("is_made", [False, True])
+async def test_leased_path_may_be_a_folder_unless_a_file_is_there(site, is_made):
+    if is_made:
+        site.write("work/a")
+    await site.lease("job", "work", site.write("log"))
+    await site.erase("job")
+    assert site.machine.erasure(site.resource("job")).may_be_folder
+
+
+async def test_link_at_a_kept_path_is_refused(site):
     await site.keep("photo", "a")
     (site.root / "a").symlink_to(site.write("real"))
-    assert "symbolic link" in await site.refuse(thing.format(root=site.root))
+    assert "symbolic link" in await site.refuse(site.root / "a")
     (site.root / "a").unlink()
-    assert (await site.erase(thing.format(root=site.root))).state == WAITING
+    assert (await site.erase(site.root / "a")).state == WAITING
 
 
 @pytest.mark.parametrize("standing", ["untracked", "kept", "cleaned", "leased"])
@@ -78,7 +83,7 @@ async def test_copy_of_another_namespace_is_named_before_marking(site, standing)
     path = site.write("a")
     if standing != "untracked":
         await {"kept": site.keep, "cleaned": site.clean, "leased": site.lease}[standing]("photo", "a")
-    for thing in [path] if standing == "untracked" else [path, "photo"]:
+    for thing in [path, "photo"] if standing == "leased" else [path]:
         if standing == "leased":
             assert "trash purge" in (await site.erase(thing, dry_run=True)).obstacles[-1].description
         else:
@@ -99,7 +104,7 @@ async def test_file_without_a_resource_gets_one(site, standing, by_place):
     erasure = await (site.erase(place=site.place("a")) if by_place else site.erase(path))
     assert (erasure.state, erasure.resource, list_locations(erasure)) == (WAITING, path, [path])
     mark = site.machine.erasure(site.resource(path))
-    assert (mark.may_be_folder, mark.must_find) == (standing == "kept", False)
+    assert (mark.may_be_folder, mark.must_find) == (False, False)
 
 
 @pytest.mark.parametrize("text", ["{root}/misspelt", "/in/no/root", "a", "./a", "s3://no/bucket"])
@@ -113,8 +118,8 @@ async def test_i20_no_trace_is_not_found(site, text):
     [
         ("", "is a root"),
         ("/.", "is a root"),
-        ("/folder", "a folder that has no resource and was not kept"),
-        ("/emptied", "a folder that has no resource and was not kept"),
+        ("/folder", "erase --prefix"),
+        ("/emptied", "erase --prefix"),
         ("/link", "symbolic link"),
         ("/to-folder/a", "symbolic link"),
         ("/folder/../folder/a", "`..`"),
@@ -132,21 +137,26 @@ async def test_what_is_not_one_file_is_refused(site, path, words):
     assert words in said
 
 
-async def test_folders_that_were_named_as_a_whole_are_erased(site):
-    for each in "kept", "trashed", "leased":
+async def test_folder_that_is_leased_or_in_the_trash_as_a_whole_is_erased(site):
+    for each in "trashed", "leased":
         site.write(f"{each}/a")
-    await site.keep("kept", "kept")
     await site.throw_away("trashed")
     await site.lease("leased", "leased")
-    for each in "kept", "trashed", "leased":
+    for each in "trashed", "leased":
         assert (await site.erase(site.root / each)).state == WAITING
+
+
+async def test_file_in_a_trashed_folder_is_erased_alone(site):
+    path = site.write("work/a")
+    await site.clean("job", "work")
+    assert list_locations(await site.erase(path)) == [path]
 
 
 async def test_new_folder_at_a_cleaned_path_is_refused(site):
     site.write("work/a")
     await site.clean("job", "work")
     site.write("work/b")
-    assert "no resource and was not kept" in await site.refuse(site.root / "work")
+    assert "erase --prefix" in await site.refuse(site.root / "work")
 
 
 async def test_i1_part_of_a_leased_folder_and_folder_around_a_lease_are_refused(site):

@@ -45,14 +45,6 @@ async def test_denial_is_the_same_whatever_is_at_the_path(site, by, folder):
     assert said.startswith("PERMISSION_DENIED")
 
 
-@pytest.mark.parametrize("name", ["ours/kept", "cleaned"])
-async def test_name_without_a_resource_needs_cleanups(site, name):
-    await site.keep("ours/kept", "ours/kept")
-    await site.clean("cleaned", "ours/cleaned")
-    assert (await site.refuse(name, by="plain")).startswith("PERMISSION_DENIED")
-    assert (await site.erase(name, by="ours")).state == WAITING
-
-
 async def test_grant_with_a_prefix_can_follow_and_cancel_its_erasure(site):
     path = site.write("ours/a")
     erasure = await site.erase(path, by="prefixed")
@@ -89,6 +81,7 @@ async def test_erasure_never_crosses_a_namespace(site, by, path):
     await site.keep("mixed", "ours/mixed")
     await site.lease("secret-3", "ours/leased", namespace="shop")
     await site.throw_away("ours/trashed", "shop")
+    await site.lease("mixed", "ours/mixed")
     said = await site.refuse(site.root / "ours" / path, by=by)
     assert "another namespace" in said
     assert "secret" not in said
