@@ -4,9 +4,9 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from garbagetruck.client.worker import tasks
+from garbagetruck.client.worker import results, tasks
 from garbagetruck.testing.messages import Call
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -45,9 +45,9 @@ class Calls:
     def _run_function(self, function: Function, task: Task) -> TaskAnswer:
         try:
             if self.error is None:
-                result = function(task)
-                if inspect.isawaitable(result):
-                    result = self._await_blocking(result)
+                result = self._call(function, task)
+                if task.answer is None and results.needs_second_call(result):
+                    result = results.combine(result, self._call(function, replace(task, sizes=[])))
                 is_removed_value = isinstance(result, str | bytes | dict)  # as `rows.pop(key)` returns it
                 return tasks.build_clean_answer(task, None if is_removed_value else result)
         except BaseException as error:  # noqa: BLE001 - `advance` raises it
@@ -56,6 +56,10 @@ class Calls:
             self.error = error
         task.failed("the test has failed", retry=False)
         return tasks.build_clean_answer(task, None)
+
+    def _call(self, function: Function, task: Task) -> object:
+        result = function(task)
+        return self._await_blocking(result) if inspect.isawaitable(result) else result
 
     def _await_blocking(self, result: Awaitable[object]) -> object:
         async def capture_outcome() -> tuple[object, BaseException | None]:

@@ -364,9 +364,10 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
    * waits for running functions, until their deadline at most. It outlasts outages, and keeps the process alive. It
    * rejects if the cluster refuses its first contact, its host id stays in use elsewhere, or `root` loses that id.
    *
-   * `clean` returns nothing, `true` or `1` if it has deleted the target, and `false` or `0` if nothing was there. It
-   * may also return a process that has exited with 0, a response with the status 200 or 204, or an array of such
-   * values. It is called again later if it returns anything else, throws, or overruns its deadline.
+   * `clean` returns nothing or `true` if it has deleted the target, and `false` or `0` if nothing was there. It may
+   * also return a process that has exited with 0, a response with the status 200 or 204, or an array of such values.
+   * After a count it is called again at once, and must then return 0. It is called again later if it returns anything
+   * else, throws, or overruns its deadline.
    */
   work(handler: string, clean: (task: Task) => unknown, options?: WorkOptions): Promise<void>;
   /** Close the open sessions, end the workers and the watches, and disconnect. */

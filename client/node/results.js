@@ -1,7 +1,8 @@
 // What the result of a worker's function says about its target. client/worker/results.py has the same rule.
 //
 // - Only the values that the manual lists count as a success.
-// - A count and an exit code are both numbers, so only 0 and 1 are taken as counts.
+// - A count and an exit code are both numbers. So a function that returns a positive one is called a second time. If it
+//   has counted deletions, it then returns 0, while a failing command fails again.
 // - No message quotes returned text, which may be secret.
 "use strict";
 
@@ -15,6 +16,27 @@ function noSuccess(returned, remedy = REMEDY) {
   return new Error(`the function returned ${returned}; ${remedy}`);
 }
 
+/** @param {unknown} value */
+const isNumber = (value) => typeof value === "number" || typeof value === "bigint";
+
+/**
+ * Return true if the result is a positive number, or an array of numbers that has one.
+ * @param {unknown} result
+ */
+function needsSecondCall(result) {
+  const parts = [result].flat();
+  return parts.every(isNumber) && parts.some((each) => Number(each) > 0);
+}
+
+/**
+ * Return the result of both calls. `first` is shown to be a count if the second call has found nothing.
+ * @param {unknown} first
+ * @param {unknown} second
+ */
+function combine(first, second) {
+  return [second].flat().every((each) => each === 0 || each === 0n) ? true : first;
+}
+
 /**
  * Return true if the result means "deleted", and false if it means "already gone". Throws otherwise.
  * @param {any} result
@@ -23,7 +45,7 @@ function noSuccess(returned, remedy = REMEDY) {
 function hasDeleted(result) {
   if (result === undefined || result === null) return true;
   if (typeof result === "boolean") return result;
-  if (typeof result === "number" || typeof result === "bigint") return readNumber(Number(result));
+  if (isNumber(result)) return readNumber(Number(result));
   if (Array.isArray(result)) return result.map(unwrapSettled).map(hasDeleted).includes(true);
   if (result instanceof Error) throw result;
   if (result instanceof ChildProcess) requireCleanExit(result.exitCode);
@@ -35,7 +57,7 @@ function hasDeleted(result) {
 
 /** @param {number} number */
 function readNumber(number) {
-  if (number === 0 || number === 1) return number === 1;
+  if (number === 0) return false;
   const remedy = "throw if a command fails, and return `count > 0` in place of a count";
   throw noSuccess(`${number}, which may be an exit code`, remedy);
 }
@@ -63,4 +85,4 @@ function requireDeletingResponse({ redirected, status }) {
   throw noSuccess(`a response with ${typeof status === "number" ? `the status ${status}` : "no status"}`);
 }
 
-module.exports = { hasDeleted };
+module.exports = { combine, hasDeleted, needsSecondCall };

@@ -8,7 +8,7 @@
 const { isGeneratorObject } = require("node:util").types;
 const { DURATION, FLAG, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, remainingMs } = require("./deadline");
-const { hasDeleted } = require("./results");
+const { combine, hasDeleted, needsSecondCall } = require("./results");
 const { UNPRINTABLE, emitWarning } = require("./text");
 
 const TEXT_CHARACTERS_MAX = 512; // of an identity, and of a reason; a longer reason is cut
@@ -121,13 +121,20 @@ function withSizes(result, sizes, path) {
   return result;
 }
 
+async function resultOf(call, task) {
+  const result = await call(task);
+  return Array.isArray(result) ? Promise.all(result) : result; // as from `files.map(async …)`
+}
+
 async function answerOf(call, read, sent, deadline, signal, sizes) {
   let recorded;
   const task = new Task(sent, deadline, signal, (each) => (recorded = each), sizes);
   if (!task.mayProceed()) return answer("NOT_STARTED");
   try {
-    let result = await call(task);
-    if (Array.isArray(result)) result = await Promise.all(result); // as from `files.map(async …)`
+    let result = await resultOf(call, task);
+    if (read === cleaned && !recorded && task.mayProceed() && needsSecondCall(result)) {
+      result = combine(result, await resultOf(call, new Task(sent, deadline, signal, () => {}, [])));
+    }
     if (isGeneratorObject(result)) {
       throw new TypeError("the function returned a generator, whose body has not run; use return in place of yield");
     }

@@ -2,8 +2,8 @@
 
 Invariant: only the values that the manual lists count as a success. Every other value is a failure.
 
-A count and an exit code are both numbers, so only 0 and 1 are taken as counts. A function that has really counted more
-returns 0 at its next attempt, while a failing command keeps failing.
+A count and an exit code are both numbers. So a function that returns a positive one is called a second time, which it
+must allow anyway. If it has counted deletions, it then returns 0, while a failing command fails again.
 """
 
 import asyncio
@@ -24,12 +24,33 @@ class NoSuccessError(Exception):
         super().__init__(f"the function returned {returned}; {remedy}")
 
 
+def needs_second_call(result: object) -> bool:
+    """Return True if the result is a positive number, or a list of numbers that has one."""
+    numbers = _list_numbers(result)
+    return numbers is not None and any(each > 0 for each in numbers)
+
+
+def combine(first: object, second: object) -> object:
+    """Return the result of both calls. `first` is shown to be a count if the second call has found nothing."""
+    numbers = _list_numbers(second)
+    return True if numbers is not None and not any(numbers) else first
+
+
+def _list_numbers(result: object) -> list[int] | None:
+    parts = result if isinstance(result, list | tuple) else [result]
+    numbers = [int(each) for each in parts if isinstance(each, Integral) and not isinstance(each, bool)]
+    return numbers if len(numbers) == len(parts) else None
+
+
 def has_deleted(result: object) -> bool:
     """Return True if the result means *deleted*, and False if it means *already gone*. Raise `NoSuccessError`."""
     if result is None:
         return True
+    if isinstance(result, bool):
+        return result
     if isinstance(result, Integral):
-        return _read_number(int(result))
+        _require_zero(int(result))
+        return False
     if isinstance(result, list | tuple | set) and not _is_http_response(result):
         parts = [has_deleted(each) for each in result]  # Every part is checked.
         return any(parts)
@@ -46,11 +67,10 @@ def has_deleted(result: object) -> bool:
     return True
 
 
-def _read_number(number: int) -> bool:
-    if number not in (0, 1):
+def _require_zero(number: int) -> None:
+    if number != 0:
         remedy = "raise an exception if a command fails, and return `count > 0` in place of a count"
         raise NoSuccessError(f"{number}, which may be an exit code", remedy)
-    return number == 1
 
 
 def _require_clean_exit(code: int | None) -> None:

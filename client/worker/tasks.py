@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import starmap
 from numbers import Integral
@@ -29,7 +29,7 @@ from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records.leases import Duration
 from garbagetruck.client.records.translate import to_milliseconds
-from garbagetruck.client.worker.results import NoSuccessError, has_deleted
+from garbagetruck.client.worker import results
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -50,10 +50,10 @@ logger = get_client_logger("tasks")
 class Task:
     """One target that a worker's function must delete, or that its `observe` function must identify first.
 
-    The function returns None, True or 1 when it has deleted the target, and False or 0 if the target did not exist. It
-    may also return a process that has exited with 0, an HTTP response with the status 200 or 204, or a list of such
-    values. Any other value counts as a failure, and the cleanup is retried. So does an exception, or returning after
-    the deadline.
+    The function returns None or True when it has deleted the target, and False or 0 if the target did not exist. It may
+    also return a process that has exited with 0, an HTTP response with the status 200 or 204, or a list of such values.
+    If it returns a count, it is called again, and must then return 0. Any other value counts as a failure, and the
+    cleanup is retried. So does an exception, or returning after the deadline.
 
     For any other outcome, call `already_gone`, `trashed`, `accepted`, `goes_on`, `not_yet`, `keep` or `failed`. The
     last of these calls replaces the function's return value, unless the function then raises an exception. Any thread
@@ -333,7 +333,7 @@ class _TooLate(Exception):
 
 async def call_observe_function(function: Function, threads: Threads, task: Task) -> TaskAnswer:
     """Call the program's `observe` function for the task, and return the answer for the cluster."""
-    return await _call_and_build_answer(function, threads, task, _build_observe_answer)
+    return await _await_answer(task, _call_function(function, threads, task), _build_observe_answer)
 
 
 async def call_clean_function(function: Function, threads: Threads, task: Task) -> TaskAnswer:
@@ -341,15 +341,24 @@ async def call_clean_function(function: Function, threads: Threads, task: Task) 
 
     A synchronous function cannot be cancelled, so it is awaited even past its deadline.
     """
-    return await _call_and_build_answer(function, threads, task, build_clean_answer)
+    return await _await_answer(task, _call_and_confirm_count(function, threads, task), build_clean_answer)
 
 
-async def _call_and_build_answer(
-    function: Function, threads: Threads, task: Task, build_answer: Callable[[Task, object], TaskAnswer]
+async def _call_and_confirm_count(function: Function, threads: Threads, task: Task) -> object:
+    result = await _call_function(function, threads, task)
+    if task.answer is not None or not results.needs_second_call(result):
+        return result
+    with suppress(_TooLate):  # The first call has begun, so the task must not be answered as not started.
+        return results.combine(result, await _call_function(function, threads, replace(task, sizes=[])))
+    return result
+
+
+async def _await_answer(
+    task: Task, call: Awaitable[object], build_answer: Callable[[Task, object], TaskAnswer]
 ) -> TaskAnswer:
-    """Call the function, and convert its result with `build_answer`, or its exception to a failure."""
+    """Await the function's call, and convert its result with `build_answer`, or its exception to a failure."""
     try:
-        return build_answer(task, await _call_function(function, threads, task))
+        return build_answer(task, await call)
     except _TooLate:
         return build_not_started_answer()
     except (Exception, SystemExit, BaseExceptionGroup, asyncio.CancelledError) as error:
@@ -462,8 +471,8 @@ def _decide_clean_outcome(task: Task, result: object) -> TaskAnswer:
     if not task.may_proceed():  # The function may have returned early because its time ran out.
         return build_failed_answer("the function returned after its deadline")
     try:
-        is_deleted = has_deleted(result)
-    except NoSuccessError as error:
+        is_deleted = results.has_deleted(result)
+    except results.NoSuccessError as error:
         return build_failed_answer(str(error))
     return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_DONE if is_deleted else worker_pb2.TASK_OUTCOME_ALREADY_GONE)
 

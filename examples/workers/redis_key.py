@@ -20,7 +20,7 @@ async def main(handler: str, url: str) -> None:
     async with garbagetruck.connect() as truck, Redis.from_url(url) as redis:
 
         async def delete(task: garbagetruck.Task) -> object:
-            return await redis.unlink(PREFIX + task.path)  # 0 means that nothing was there
+            return await redis.unlink(PREFIX + task.path) > 0  # False means that nothing was there
 
         worker = asyncio.create_task(truck.work(handler, delete))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.cancel)

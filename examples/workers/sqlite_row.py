@@ -26,7 +26,7 @@ def main(handler: str, path: Path) -> None:
 
     def delete(task: garbagetruck.Task) -> int:
         with connect() as database, database:  # `with database` commits
-            return database.execute("DELETE FROM drafts WHERE id = ?", [task.identity]).rowcount
+            return database.execute("DELETE FROM drafts WHERE id = ?", [task.identity]).rowcount > 0
 
     with garbagetruck.connect_sync() as truck:
         truck.work(handler, delete, observe=observe, fences=True)

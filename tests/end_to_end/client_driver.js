@@ -17,7 +17,8 @@ let watch;
 const atFirst = (first) => (task, earlier) => void (earlier || first(task));
 const FUNCTIONS = {
   deleted() {},
-  one: async () => 1,
+  one: async () => true,
+  count: (_, earlier) => (earlier ? 0 : 3),
   zero: async () => 0,
   false: () => false,
   gone: (task) => void task.alreadyGone(),
@@ -35,7 +36,7 @@ const FUNCTIONS = {
   response: () => new Response(null, { status: 500 }),
   process: () => spawnSync("false"),
   parts: () => Promise.allSettled([null, [spawnSync("false")]]),
-  code: () => spawnSync("sh", ["-c", "exit 3"]).status,
+  code: () => spawnSync("sh", ["-c", "exit 1"]).status,
   text: () => "error",
   accepted_response: () => new Response(null, { status: 202 }),
   successes: () => Promise.allSettled([new Response(null, { status: 204 }), spawnSync("true"), 0]),

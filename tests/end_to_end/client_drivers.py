@@ -52,7 +52,8 @@ def functions(finished, *, earlier):
 
     return {
         "deleted": lambda task: None,
-        "one": lambda task: asyncio.sleep(0, 1),
+        "one": lambda task: asyncio.sleep(0, True),
+        "count": lambda task: 0 if earlier else 3,
         "zero": lambda task: asyncio.sleep(0, 0),
         "false": lambda task: False,
         "gone": lambda task: task.already_gone(),
@@ -67,7 +68,7 @@ def functions(finished, *, earlier):
         "response": lambda task: SimpleNamespace(ok=False, status_code=500),
         "process": lambda task: subprocess.run(["false"], check=False),
         "parts": lambda task: [None, [subprocess.run(["false"], check=False)]],
-        "code": lambda task: subprocess.call(["sh", "-c", "exit 3"]),
+        "code": lambda task: subprocess.call(["sh", "-c", "exit 1"]),
         "text": lambda task: "error",
         "accepted_response": lambda task: SimpleNamespace(ok=True, status_code=202),
         "successes": lambda task: [SimpleNamespace(ok=True, status=204), subprocess.run(["true"], check=False), 0],

@@ -73,7 +73,6 @@ class Unprintable(Exception):
     ("function", "expected"),
     [
         (lambda task: None, "done"),
-        (lambda task: 1, "done"),
         (lambda task: True, "done"),
         *[(lambda task, value=value: value, "failed") for value in ("", "error", b"", 768, 2, -9, 1.0, {}, object())],
         (lambda task: [1, 256], "failed"),
@@ -82,7 +81,7 @@ class Unprintable(Exception):
         (lambda task: raising, "failed"),
         (lambda task: 0, "already_gone"),
         (lambda task: False, "already_gone"),
-        (lambda task: later(1), "done"),
+        (lambda task: later(True), "done"),
         (lambda task: later(0), "already_gone"),
         (lambda task: settled(0), "already_gone"),
         (forgets_to_await, "already_gone"),
@@ -128,6 +127,29 @@ async def test_i13_exit_code_fails_with_a_remedy(threads):
     answer = await call_clean_function(lambda task: os.system("exit 3"), threads, Task(path="a"))
     assert outcome(answer) == "failed"
     assert "returned 768, which may be an exit code; raise" in answer.reason
+
+
+@pytest.mark.parametrize(
+    ("returned", "expected"),
+    [
+        ((1, 0), "done"),
+        ((3, 0), "done"),
+        (([1, 0], [0, 0]), "done"),
+        ((1, 1), "failed"),
+        ((3, 1), "failed"),
+        ((1, None), "failed"),
+        ((True,), "done"),
+    ],
+)
+async def test_i13_number_is_a_count_only_if_a_second_call_finds_nothing(threads, returned, expected):
+    left = list(returned)
+
+    def function(task):
+        task.removed(7)
+        return left.pop(0)
+
+    answer = await call_clean_function(function, threads, Task(path="a"))
+    assert (outcome(answer), answer.removed_bytes, left) == (expected, 7, [])
 
 
 async def test_returned_text_is_not_quoted(threads):

@@ -124,14 +124,14 @@ async def test_slow_observe_times_out_but_keeps_slot(leader, truck):
 
 async def test_an_answer_is_repeated_until_it_arrives(leader, truck, node):
     node.answer("Answer", unavailable_for_long("NO_LEADER"), DENIED, leader.answer)
-    async with working(truck, lambda task: 1):
+    async with working(truck, lambda task: True):
         assert outcome(await leader.ask()) == "done"
     assert len(node.requests("Answer")) == 3
 
 
 async def test_simultaneous_tasks_share_calls(leader, truck, node):
     async def function(task):
-        return 1
+        return True
 
     async with working(truck, function):
         for task_id in [leader.send() for _ in range(8)]:
@@ -201,7 +201,7 @@ async def test_simultaneous_tasks_share_root_check(leader, truck, tmp_path, monk
     monkeypatch.setattr(
         "garbagetruck.client.worker.protocol.host_id", lambda root: checks.append(root) or host_id(root)
     )
-    async with working(truck, lambda task: 1, root=tmp_path):
+    async with working(truck, lambda task: True, root=tmp_path):
         for task_id in [leader.send() for _ in range(8)]:
             assert outcome(await leader.answer_to(task_id)) == "done"
     assert len(checks) == 1
@@ -260,7 +260,7 @@ async def test_later_failures_are_retried_and_logged_once(leader, truck, node, c
         await context.abort(grpc.StatusCode.UNAVAILABLE, "down")
 
     node.answer("Poll", leader.poll, *[long_outage, DENIED] * 5, leader.poll)
-    async with working(truck, lambda task: 1):
+    async with working(truck, lambda task: True):
         assert outcome(await leader.ask()) == "done"
     assert [each.rpartition(" ")[2] for each in caplog.messages] == ["PERMISSION_DENIED", "down", "now"]
 
@@ -296,7 +296,7 @@ async def test_frozen_node_fails_over_only_polls(three, clock, monkeypatch):
     for each in three:
         each.answer("GetStatus", cluster_pb2.GetStatusResponse())
     truck = truck_of(three, clock)
-    async with working(truck, lambda task: 1):
+    async with working(truck, lambda task: True):
         assert outcome(await leader.ask()) == "done"
         await truck.status()
     assert [len(each.requests("GetStatus")) for each in three] == [1, 0, 0]

@@ -22,7 +22,7 @@ async def answer_of(call, function):
 @pytest.mark.parametrize(
     ("function", "verdict", "size"),
     [
-        (lambda task: 1, Verdict.DONE, None),
+        (lambda task: True, Verdict.DONE, None),
         (lambda task: task.removed(0), Verdict.DONE, 0),
         (lambda task: [task.removed(7), task.removed(2**40)], Verdict.DONE, 2**40 + 7),
         (lambda task: [task.trashed(1e9), task.removed(7)], Verdict.DONE, 7),
