@@ -77,30 +77,38 @@ class Wait(StrEnum):
         wait.row = row
         return wait
 
-    # fmt: off
     # The resource is still in use, or may be.
     LEASE = "lease", WaitRow("lease", EndedBy.HOLDER, is_passing=True)
     TIMER = "timer", WaitRow("timer", EndedBy.HOLDER)
     TICKET = "ticket", WaitRow("ticket", EndedBy.HOLDER)
     RELEASED = "released", WaitRow("released lease", EndedBy.HOLDER)
-    SILENT = "silent", WaitRow(
+    SILENT = (
         "silent",
-        EndedBy.HOLDER,
-        remedy="Only if the holder is dead, end the wait with `session close --if-silent`.",
-        is_passing=True,
+        WaitRow(
+            "silent",
+            EndedBy.HOLDER,
+            remedy="Only if the holder is dead, end the wait with `session close --if-silent`.",
+            is_passing=True,
+        ),
     )
     BRAKE = "brake", WaitRow("brake", EndedBy.BRAKE, remedy=_BRAKE_REMEDY)
     FLEET_BRAKE = "fleet_brake", WaitRow("fleet brake", EndedBy.BRAKE, remedy=_BRAKE_REMEDY)
-    RESTORED = "restored", WaitRow(
+    RESTORED = (
         "restored",
-        EndedBy.QUARANTINE,
-        remedy="Let your programs lease their resources again, and decide about the things in doubt, if there are any.",
+        WaitRow(
+            "restored",
+            EndedBy.QUARANTINE,
+            remedy="Let your programs lease their resources again, and decide about any things in doubt.",
+        ),
     )
-    HOLDER_REFUSED = "holder_refused", WaitRow(
-        "holder refused",
-        EndedBy.PERSON,
-        Severity.CRITICAL,
-        "Correct the holder's grant or certificate. Run `resource unhold` only once it is back, or gone for good.",
+    HOLDER_REFUSED = (
+        "holder_refused",
+        WaitRow(
+            "holder refused",
+            EndedBy.PERSON,
+            Severity.CRITICAL,
+            "Correct the holder's grant or certificate. Run `resource unhold` only once it is back, or gone for good.",
+        ),
     )
 
     # The cluster does its normal work.
@@ -112,68 +120,95 @@ class Wait(StrEnum):
     # The cleanup has begun, but has not succeeded.
     STRAGGLER = "straggler", WaitRow("late attempt", EndedBy.ATTEMPT, is_passing=True)
     FINISHED = "finished", WaitRow("settled by hand", EndedBy.ATTEMPT)
-    BACKOFF = "backoff", WaitRow(
-        "failed attempt",
-        EndedBy.RETRY,
-        remedy="Fix the cause of the error. `cleanup retry` then starts the next attempt at once.",
+    BACKOFF = (
+        "backoff",
+        WaitRow(
+            "failed attempt",
+            EndedBy.RETRY,
+            remedy="Fix the cause of the error. `cleanup retry` then starts the next attempt at once.",
+        ),
     )
     GOES_ON = "goes_on", WaitRow("partly deleted", EndedBy.RETRY)
     NOT_YET = "not_yet", WaitRow("not yet", EndedBy.BACKEND)
     ACCEPTED = "accepted", WaitRow("accepted", EndedBy.BACKEND)
-    DEAD_LETTER = "dead_letter", WaitRow(
-        "dead letter",
-        EndedBy.PERSON,
-        Severity.WARNING,
-        "Fix the cause of the error, and run `cleanup retry`. Or leave the thing where it is, with `cleanup discard`.",
+    DEAD_LETTER = (
+        "dead_letter",
+        WaitRow(
+            "dead letter",
+            EndedBy.PERSON,
+            Severity.WARNING,
+            "Fix the cause of the error, and run `cleanup retry`. Or leave the thing where it is, with `cleanup discard`.",
+        ),
     )
 
     # The cleanup cannot start.
-    BREAKER = "breaker", WaitRow(
+    BREAKER = (
         "breaker",
-        EndedBy.HANDLER,
-        Severity.WARNING,
-        "Repair the store in which the handler deletes. It then resumes by itself, or at once with"
-        " `cleanup close-breaker`.",
+        WaitRow(
+            "breaker",
+            EndedBy.HANDLER,
+            Severity.WARNING,
+            "Repair the store in which the handler deletes. It then resumes by itself, or at once with"
+            " `cleanup close-breaker`.",
+        ),
     )
-    UNKNOWN_HANDLER = "unknown_handler", WaitRow(
-        "unknown handler", EndedBy.HANDLER, Severity.WARNING, "Configure the handler on every node."
+    UNKNOWN_HANDLER = (
+        "unknown_handler",
+        WaitRow("unknown handler", EndedBy.HANDLER, Severity.WARNING, "Configure the handler on every node."),
     )
-    HANDLER_DISABLED = "handler_disabled", WaitRow(
-        "handler disabled", EndedBy.HANDLER, Severity.WARNING, "Remove the cause, and the cleanups go on."
+    HANDLER_DISABLED = (
+        "handler_disabled",
+        WaitRow("handler disabled", EndedBy.HANDLER, Severity.WARNING, "Remove the cause, and the cleanups go on."),
     )
-    NO_WORKER = "no_worker", WaitRow(
-        "no worker",
-        EndedBy.HANDLER,
-        remedy="Unless its host is gone for good, start the worker. `handler list` shows which ones are missing.",
+    NO_WORKER = (
+        "no_worker",
+        WaitRow(
+            "no worker",
+            EndedBy.HANDLER,
+            remedy="Unless its host is gone for good, start the worker. `handler list` shows which ones are missing.",
+        ),
     )
-    PLACE = "place", WaitRow(
-        "place", EndedBy.HANDLER, Severity.WARNING, "Remove what blocks the place. `handler list` shows that."
+    PLACE = (
+        "place",
+        WaitRow("place", EndedBy.HANDLER, Severity.WARNING, "Remove what blocks the place. `handler list` shows that."),
     )
-    APPROVAL = "approval", WaitRow(
-        "approval", EndedBy.PERSON, Severity.WARNING, "`handler approve` shows what waits, and asks before it approves."
+    APPROVAL = (
+        "approval",
+        WaitRow(
+            "approval",
+            EndedBy.PERSON,
+            Severity.WARNING,
+            "`handler approve` shows what waits, and asks before it approves.",
+        ),
     )
 
     # Somebody wants it so.
-    PAUSED = "paused", WaitRow(
+    PAUSED = (
         "paused",
-        EndedBy.PERSON,
-        Severity.WARNING,
-        "Ask whoever paused the cleanups, and then run `cleanup resume`. Until then, only a full disk purges a trash.",
+        WaitRow(
+            "paused",
+            EndedBy.PERSON,
+            Severity.WARNING,
+            "Ask whoever paused the cleanups, and then run `cleanup resume`. Until then, only a full disk purges a trash.",
+        ),
     )
-    HOLD = "hold", WaitRow(
-        "hold", EndedBy.PERSON, remedy="If whoever placed the hold agrees, remove it with `resource unhold`."
+    HOLD = (
+        "hold",
+        WaitRow("hold", EndedBy.PERSON, remedy="If whoever placed the hold agrees, remove it with `resource unhold`."),
     )
-    CONTAINS_KEPT = "contains_kept", WaitRow(
-        "contains kept",
-        EndedBy.PERSON,
-        Severity.WARNING,
-        "Make all of it temporary with `lease acquire --unkeep`, or leave it where it is with `resource forget`.",
+    CONTAINS_KEPT = (
+        "contains_kept",
+        WaitRow(
+            "contains kept",
+            EndedBy.PERSON,
+            Severity.WARNING,
+            "Make all of it temporary with `lease acquire --unkeep`, or leave it where it is with `resource forget`.",
+        ),
     )
     KEPT = "kept", WaitRow("kept", EndedBy.PERSON, is_permanent=True)
     NO_CLEANUP = "no_cleanup", WaitRow("no cleanup", EndedBy.HOLDER, is_permanent=True)
     ERASURE = "erasure", WaitRow("erasure", EndedBy.PERSON, remedy="`resource explain` says what an erasure waits for.")
     """Only notices and overdue rows have this reason. It stands for an erasure, whatever that waits for."""
-    # fmt: on
 
 
 def get_row(kind: str) -> WaitRow:

@@ -119,6 +119,8 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
         yield from _find_keep_obstacles(state, resource)
     for hold in resource.holds:
         yield _build_hold_obstacle(state, resource, hold)
+    if resources.is_erasure_delayed(state, resource):
+        yield Obstacle(Wait.LEASE, "a program, perhaps of another namespace, has a `use` block open on it")
     if resource.only_protects:
         return
     if state.guests:
@@ -233,7 +235,7 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
             yield _build_lease_obstacle(state, [state.leases[each] for each in resource.leases])
             for silence in holders.list_silences(state, resource):
                 yield Obstacle(Wait.SILENT, silence.describe(state.clock_ms), silence.until_ms, (silence.advice,))
-        case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
+        case ResourceState.ORPHANED if _waits_for_grace(state, resource):
             yield _build_grace_obstacle(state, resource)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
             yield _build_retry_obstacle(state, resource)
@@ -251,6 +253,12 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
             yield Obstacle(Wait.SWEEP, "the cluster is still processing leases that have ended")
         case _:
             pass
+
+
+def _waits_for_grace(state: State, orphan: Resource) -> bool:
+    """Return True if the orphan falls due at its `due_ms`. A delayed erasure is only checked again at that time."""
+    is_blocked = orphan.key in state.blocked.rows or resources.is_erasure_delayed(state, orphan)
+    return state.will_be_cleaned(orphan) and not is_blocked
 
 
 def _build_reliance_obstacle(resource: Resource) -> Obstacle:

@@ -33,10 +33,12 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     # Assume that the remaining leases will expire rather than be released. Brakes apply after an expiry, and clearing
     # `ends` (the record of how leases have ended) makes them apply here too.
     predicted = replace(resource, ends=None) if is_live else resource
-    found = cleaning.find_obstacles(state, predicted, sweep_behind=False)
+    found = list(cleaning.find_obstacles(state, predicted, sweep_behind=False))
     relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
         relevant.append(expected_end_from_leases(state, resource))
+    elif resources.is_erasure_delayed(state, resource):
+        relevant += [each for each in found if each.kind is Wait.LEASE]
     # Ignore an unavailable handler if there are other obstacles, because it may recover before they end.
     relevant = [each for each in relevant if each.kind.row.ended_by is not EndedBy.HANDLER] or relevant
     if open_ended := next((each for each in relevant if not each.ends_ms), None):

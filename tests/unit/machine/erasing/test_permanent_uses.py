@@ -48,6 +48,15 @@ def test_erasure_goes_on_when_the_reader_has_expired(log):
     assert log.resource().state is ResourceState.DUE
 
 
+def test_erasure_names_its_reader_and_predicts_no_time(log):
+    read(log)
+    log.erase("r", PHOTO)
+    story = log.machine.build_story(log.namespace, "r", log.at_ms)
+    end = log.machine.expected_end(log.resource())
+    assert [each.kind for each in story.obstacles] == ["lease"]
+    assert (end.kind, end.until_ms) == ("lease", 0)
+
+
 def test_neighbour_delays_nothing(log):
     read(log, "album/photo2")
     log.erase("r", PHOTO)
