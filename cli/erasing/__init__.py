@@ -1,4 +1,4 @@
-"""The parts of `garbagetruck erase`: `steps` makes the calls, `items` records results, and `report` prints them.
+"""The parts of `garbagetruck erase`: `job` orders the steps, `steps` makes the calls, and `report` prints the results.
 
-`deletions` finds what a prefix leaves out.
+`items` records what has become of each thing, and `prefix` turns the listing of a prefix into items.
 """

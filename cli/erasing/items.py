@@ -14,16 +14,13 @@ class Item:
     """One thing, or a prefix that could not be dealt with."""
 
     given: str
-    """What the user has typed, or the name of a resource that --prefix has found."""
+    """What the user has typed, or the path, URL or name of what --prefix has found."""
     thing: Thing | None = None
     erasure: Erasure | None = None
     """The cluster's latest answer."""
     error: errors.GarbageTruckError | None = None
-
-    @property
-    def is_listed(self) -> bool:
-        """True if --prefix has found it."""
-        return self.thing is not None and self.thing.generation != 0
+    is_listed: bool = False
+    """True if --prefix has found it."""
 
     @property
     def state(self) -> str:
@@ -44,9 +41,18 @@ class Item:
     def is_waiting(self) -> bool:
         return self.state == ErasureState.WAITING
 
+    @property
+    def exit_code(self) -> Exit:
+        """Whatever the reason for which a thing below a prefix is refused, the prefix is then not erased."""
+        if self.error is None:
+            return Exit.DONE
+        if self.is_listed and isinstance(self.error, errors.Refused):
+            return Exit.PRECONDITION
+        return exit_code(self.error)
+
 
 def choose_exit_code(items: Sequence[Item]) -> Exit:
     """Return the code of the first thing that failed, or else of one that was not found, or else of one that waits."""
     failed = [each for each in items if each.error is not None]
     failed.sort(key=lambda each: (each.is_waiting, each.state == ErasureState.NOT_FOUND))
-    return next((exit_code(each.error) for each in failed if each.error), Exit.DONE)
+    return failed[0].exit_code if failed else Exit.DONE

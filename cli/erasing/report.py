@@ -1,6 +1,5 @@
 """Prints what `garbagetruck erase` would do or has done: sentences for people, or an object for scripts."""
 
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -9,14 +8,13 @@ from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
-from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cli.arguments.flags import Invocation, Output
 from garbagetruck.cli.erasing.items import Item
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import add_full_commands, format_command, format_inline_command
 from garbagetruck.cli.output.errors import describe_error
 from garbagetruck.cli.output.render import print_data, print_note, print_record, print_rows
-from garbagetruck.client import Erasure, ErasureState, ErasureTarget, PendingCleanup, errors
+from garbagetruck.client import Erasure, ErasureState, ErasureTarget, errors
 from garbagetruck.client.erasing.calls import UNANSWERED
 
 NO_ERASURE: shapes.Fields = {
@@ -30,7 +28,6 @@ NO_ERASURE: shapes.Fields = {
 }
 """The JSON of a thing about which the cluster has only sent an error."""
 ERASURE_SHAPE = shapes.Shape(null_if_empty="id actor reason")
-DELETIONS_NAMED_MAX = 20
 LIST_ERASURES = "resource list --state erasing"
 
 
@@ -52,6 +49,8 @@ def print_report(invocation: Invocation, items: Sequence[Item], *, dry_run: bool
             if target.mention:
                 print_note(f"Note: {_name_target(target)}: {target.mention}. That does not stop an erasure.")
     if len(items) > 1:
+        if dry_run and not cancels:
+            print_note(summarize_plans(items))
         states = Counter(each.state.replace("_", " ") for each in items)
         print_note(f"{counted(len(items), 'thing')}: {', '.join(f'{n:,} {state}' for state, n in states.items())}.")
 
@@ -92,13 +91,34 @@ def describe_plan(invocation: Invocation, item: Item) -> Iterator[str]:
     if planned.state is ErasureState.ERASED:
         yield f"{item.given} is erased already."
         return
-    yield f"{item.given} would be erased:"
-    for each in planned.targets:
-        facts = ", ".join(_list_facts(each))
-        yield f"  {_name_target(each)}" + (f" ({facts})" if facts else "")
+    if item.is_listed and [each.location for each in planned.targets] == [item.given]:
+        yield f"{item.given} would be erased{_format_facts(planned.targets[0])}"
+    else:
+        yield f"{item.given} would be erased:"
+        yield from (f"  {_name_target(each)}{_format_facts(each)}" for each in planned.targets)
     if planned.obstacles:
         yield "  It would wait for:"
         yield from (f"  {line}" for line in _describe_obstacles(invocation, planned))
+
+
+def summarize_plans(items: Sequence[Item]) -> str:
+    """Return a sentence that counts the targets of the planned things by their kind."""
+    targets = [target for each in items if each.erasure and each.error is None for target in each.erasure.targets]
+    counts = {
+        "in the store now": sum(bool(each.exists) for each in targets),
+        "kept": sum(each.is_kept for each in targets),
+        "kept by a query or a worker": sum(bool(each.kept_by) for each in targets),
+        "with copies in the trash": sum(each.trash_copies > 0 for each in targets),
+        "with older versions": sum(each.versions > 0 for each in targets),
+        "whole folders": sum(each.is_folder for each in targets),
+    }
+    kinds = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count)
+    return f"{counted(len(targets), 'target')} in all" + (f": {kinds}." if kinds else ".")
+
+
+def _format_facts(target: ErasureTarget) -> str:
+    facts = ", ".join(_list_facts(target))
+    return f" ({facts})" if facts else ""
 
 
 def _name_target(target: ErasureTarget) -> str:
@@ -108,7 +128,9 @@ def _name_target(target: ErasureTarget) -> str:
 def _list_facts(target: ErasureTarget) -> Iterator[str]:
     if target.is_folder:
         yield "a folder, with everything in it"
-    if target.is_kept:
+    if target.kept_by:
+        yield target.kept_by
+    elif target.is_kept:
         yield "kept"
     if target.exists is False:
         yield "deleted already"
@@ -195,25 +217,3 @@ def print_how_to_go_on(invocation: Invocation, items: Sequence[Item], prefix: st
 def print_interruption(invocation: Invocation) -> None:
     listing = format_inline_command(invocation, LIST_ERASURES)
     print_note(f"The command did not finish. The erasures that it has begun stand; {listing} shows those that wait.")
-
-
-def print_earlier_deletions(left: Sequence[PendingCleanup], *, has_tracked: bool) -> None:
-    """Name what was deleted under the prefix, but not erased. With `has_tracked`, name only what is in a trash."""
-    if has_tracked:
-        now_ms = time.time() * MS_PER_S
-        left = [each for each in left if each.trash_until_wall_ms > now_ms]
-    if not left:
-        return
-    copies = "may still be in a trash" if has_tracked else "may have left copies"
-    print_note(f"Warning: these were deleted earlier, and {copies}. To erase them, name them:")
-    print_note(*(f"  {each.resource} ({each.target})" for each in left[:DELETIONS_NAMED_MAX]))
-    if len(left) > DELETIONS_NAMED_MAX:
-        print_note(f"  and up to {len(left) - DELETIONS_NAMED_MAX:,} more")
-
-
-def print_limits_of_prefix(invocation: Invocation, prefix: str) -> None:
-    done = format_inline_command(invocation, "cleanup list --state done", flags=flag_words("--prefix", prefix))
-    print_note(
-        "--prefix covers only tracked resources. Kept files have to be named, and so do files that were deleted"
-        f" earlier and may have copies in a trash or a bucket; {done} lists the recent ones."
-    )

@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_concurrently
+from garbagetruck.cli.calling import run_concurrently
 from garbagetruck.cli.erasing.items import Item
-from garbagetruck.client import Erasure, Truck, errors
+from garbagetruck.client import Erasure, ErasureState, Truck, errors
 from garbagetruck.client.connection.failures import is_outage
 from garbagetruck.client.erasing.calls import ANSWER_S_MAX, UNANSWERED, Deadline
 from garbagetruck.client.erasing.things import require_nodes_root
-from garbagetruck.v1.erasure_pb2 import Thing
+from garbagetruck.v1.erasure_pb2 import ListPrefixResponse, Thing
 
 CONCURRENT_CALLS_MAX = 32
 CANCEL_RETRY_S_MAX = 1.0
@@ -23,7 +23,7 @@ CANCEL_RETRY_S_MAX = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Steps:
-    """The steps, for one client. Each call about a thing may take `timeout_s`, and so may all waiting together."""
+    """The steps, for one client. Each call may take `timeout_s`, and waiting ends after so long without progress."""
 
     truck: Truck
     reason: str
@@ -32,10 +32,16 @@ class Steps:
 
     # -- Finding -------------------------------------------------------------------------------------------------------
 
-    async def list_resources(self, prefix: str) -> list[Item]:
-        """Return an item for each tracked resource whose name starts with `prefix`."""
-        listing = self.truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
-        return [Item(each.name, Thing(text=each.name, generation=each.generation)) async for each in listing]
+    async def locate_prefix(self, text: str) -> Thing:
+        return await self.truck.erasing.locate(text, self.truck.erasing.start_deadline(self.timeout_s))
+
+    async def list_prefix(self, prefix: Thing, *, only_marked: bool) -> ListPrefixResponse:
+        deadline = self.truck.erasing.start_deadline(self.timeout_s)
+        try:
+            return await self.truck.erasing.list_prefix(prefix, deadline, only_marked=only_marked)
+        except errors.FeatureNotBuilt as error:
+            problem = "the node is too old to list a prefix; upgrade all nodes, or name each THING"
+            raise errors.FeatureNotBuilt(problem) from error
 
     async def _locate(self, item: Item, deadline: Deadline) -> Thing:
         if item.thing is None:
@@ -48,14 +54,15 @@ class Steps:
         """Ask what the erasures would delete and wait for, without a change."""
 
         async def plan_one(item: Item, deadline: Deadline) -> None:
-            item.erasure = await self._plan(await self._locate(item, deadline), deadline)
+            item.erasure = await self._plan(item, deadline)
 
         await self._for_each(items, plan_one)
 
-    async def _plan(self, thing: Thing, deadline: Deadline) -> Erasure:
+    async def _plan(self, item: Item, deadline: Deadline) -> Erasure:
+        thing = await self._locate(item, deadline)
         planned = await self.truck.erasing.mark(thing, self.reason, deadline, dry_run=True)
-        if thing.place.root_id:
-            require_nodes_root(thing.place, planned)
+        if thing.place.root_id and not item.is_listed:
+            require_nodes_root(thing.place, [each.location for each in planned.targets])
         return planned
 
     async def mark(self, items: Sequence[Item]) -> None:
@@ -63,10 +70,10 @@ class Steps:
 
         async def mark_one(item: Item, deadline: Deadline) -> None:
             thing = await self._locate(item, deadline)
-            if item.erasure is None:
+            if item.erasure is None and not item.is_listed:  # The root of a prefix was checked with its listing.
                 await self.truck.erasing.check_root(thing, self.reason, deadline)
-            elif not item.is_listed:  # For a listed resource, the cluster compares the generation.
-                _require_same_targets(item.erasure, await self._plan(thing, deadline))
+            if item.erasure is not None and not thing.generation:  # Otherwise the cluster compares the generation.
+                _require_same_targets(item.erasure, await self._plan(item, deadline))
             item.erasure = None  # If the command is interrupted now, the outcome is unknown.
             item.erasure = await self.truck.erasing.mark(thing, self.reason, deadline, request_id=self.request_id)
 
@@ -78,16 +85,24 @@ class Steps:
         is_silent = False
 
         async def wait_for_one(item: Item, _: Deadline) -> None:
-            nonlocal is_silent
-            assert item.erasure is not None, "an item without an error has been marked"
-            is_late = shared.left_s < ANSWER_S_MAX and not is_silent and item not in first_items
-            deadline = self.truck.erasing.start_deadline(ANSWER_S_MAX) if is_late else shared
-            try:
-                item.erasure = await self.truck.erasing.wait(item.erasure, deadline, asks_once=is_late)
-            except errors.NotErased as error:
-                item.erasure = error.erasure
-                is_silent = is_silent or (is_late and UNANSWERED in error.metadata)
-                raise
+            nonlocal is_silent, shared
+            while True:
+                assert item.erasure is not None, "an item without an error has been marked"
+                before = shared
+                is_late = shared.left_s < ANSWER_S_MAX and not is_silent and item not in first_items
+                deadline = self.truck.erasing.start_deadline(ANSWER_S_MAX) if is_late else shared
+                try:
+                    item.erasure = await self.truck.erasing.wait(item.erasure, deadline, asks_once=is_late)
+                except errors.NotErased as error:
+                    item.erasure = error.erasure
+                    is_silent = is_silent or (is_late and UNANSWERED in error.metadata)
+                    is_waiting = error.erasure is not None and error.erasure.state is ErasureState.WAITING
+                    if shared is before or not is_waiting:
+                        raise
+                else:
+                    if not is_late:
+                        shared = self.truck.erasing.start_deadline(self.timeout_s)
+                    return
 
         first_items = [each for each in items if each.error is None][:CONCURRENT_CALLS_MAX]
         await self._for_each(items, wait_for_one, stops_at_outage=False)

@@ -29,7 +29,14 @@ from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.calls import run_without_loop
 from garbagetruck.client.world import World, user_at_host
-from garbagetruck.v1.erasure_pb2 import CancelErasureRequest, EraseRequest, GetErasureRequest, Thing
+from garbagetruck.v1.erasure_pb2 import (
+    CancelErasureRequest,
+    EraseRequest,
+    GetErasureRequest,
+    ListPrefixRequest,
+    ListPrefixResponse,
+    Thing,
+)
 from garbagetruck.v1.temporary_pb2 import FindOwnerRequest, FindOwnerResponse, Place
 
 Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
@@ -143,8 +150,24 @@ class Erasing:
         root = (thing.place.root, thing.place.root_id)
         if thing.place.root_id and root not in self._checked_roots:
             planned = await run(self.mark(thing, reason, deadline, dry_run=True))
-            if require_nodes_root(thing.place, planned) and len(self._checked_roots) < CHECKED_ROOTS_MAX:
+            locations = [each.location for each in planned.targets]
+            if require_nodes_root(thing.place, locations) and len(self._checked_roots) < CHECKED_ROOTS_MAX:
                 self._checked_roots.add(root)
+
+    async def list_prefix(self, prefix: Thing, deadline: Deadline, *, only_marked: bool = False) -> ListPrefixResponse:
+        """Return what lies below a prefix that `locate` has returned. This reads the disk, like `locate`."""
+        request = self._caller.build_request(ListPrefixRequest, prefix=prefix, only_marked=only_marked)
+        reply = await self._caller.connection.call(
+            lambda stubs: stubs.erasure.ListPrefix,
+            request,
+            timeout_s=deadline.left_s,
+            mutates=False,
+            extra_s=deadline.left_s * SEARCH_SHARE,
+        )
+        listed: ListPrefixResponse = reply.message
+        if prefix.place.root_id:
+            require_nodes_root(prefix.place, [listed.location])
+        return listed
 
     async def mark(
         self, thing: Thing, reason: str, deadline: Deadline, *, dry_run: bool = False, request_id: str = ""

@@ -8,6 +8,7 @@ The functions read the disk, so they run on the program's thread (see `temporary
 """
 
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 from garbagetruck.base.object_stores import is_object_url
@@ -15,7 +16,6 @@ from garbagetruck.base.targets import is_location
 from garbagetruck.base.tickets import has_ticket
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.errors import InvalidArgument, invalid
-from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.blocks import Temporary
 from garbagetruck.client.temporary.calls import Calls
@@ -23,7 +23,7 @@ from garbagetruck.v1.erasure_pb2 import Thing
 from garbagetruck.v1.temporary_pb2 import Place
 
 Erasable = str | os.PathLike[str] | Temporary
-"""A resource's name, a path, a URL, or the `Temporary` of a block."""
+"""The name of a tracked resource, a path, a URL, or the `Temporary` of a block."""
 
 
 def parse_thing(thing: object) -> Thing:
@@ -77,19 +77,19 @@ def _build_thing(*, text: str = "", place: Place | None = None) -> Thing:
     return build_message("thing", Thing, text=text, place=place)
 
 
-def require_nodes_root(place: Place, planned: Erasure) -> bool:
+def require_nodes_root(place: Place, locations: Iterable[str]) -> bool:
     """Raise `InvalidArgument` if `place` is in a copy of a root, such as a backup. Return False if that stays open.
 
-    A copy has the same marker files, so the nodes would erase the original instead. `planned` is their answer to a dry
-    run, which has their own path of the thing.
+    A copy has the same marker files, so the nodes would erase the original instead. Among `locations`, which they have
+    sent, is their own path of the thing.
     """
     ending = f"/{place.path}"
-    for each in planned.targets:
-        if each.location.startswith("/") and each.location.endswith(ending):
-            nodes_root = each.location.removesuffix(ending)
+    for each in locations:
+        if each.startswith("/") and each.endswith(ending):
+            nodes_root = each.removesuffix(ending)
             if not _is_same_folder(nodes_root, place.root):
                 problem = f"{place.root} may be only a copy of the nodes' root {nodes_root}"
-                raise invalid("thing", f"{problem}; if you mean the nodes' {each.location}, give that path")
+                raise invalid("thing", f"{problem}; if you mean the nodes' {each}, give that path")
             return True
     return False
 

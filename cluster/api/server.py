@@ -53,6 +53,7 @@ from garbagetruck.cluster.api import (
 )
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.callers import Context, Port, extract_call_credentials, has_tls
+from garbagetruck.cluster.api.erasing import prefixes
 from garbagetruck.cluster.api.erasing import service as erasing
 from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
@@ -133,6 +134,7 @@ METHODS: Mapping[str, Row] = {
     "ErasureService.Erase": (erasing.erase, OPERATES),
     "ErasureService.GetErasure": (erasing.get_erasure, Right((OPERATE,), Scope.PART, waits=True, reads=True)),
     "ErasureService.CancelErasure": (erasing.cancel_erasure, OPERATES),
+    "ErasureService.ListPrefix": (prefixes.list_prefix, Right((OPERATE,), Scope.PART, reads=True)),
     "WorkerService.Poll": (worker.poll, Right((WORK,), Scope.ANYWHERE, waits=True)),
     "WorkerService.Begin": (worker.begin, WORKS),
     "WorkerService.Answer": (worker.answer, WORKS),

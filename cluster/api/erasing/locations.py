@@ -66,7 +66,7 @@ def resolve_text(call: Call, text: str) -> Address | None:
 
 def _choose_store(call: Call, matches: Sequence[Match]) -> Address | None:
     """Return the one address that these matches stand for. Those that the grant covers are preferred."""
-    found = [_to_address(call, each) for each in prefer_folders(matches)]
+    found = [to_address(call, each) for each in prefer_folders(matches)]
     found = [each for each in found if may_delete(call, each.cleanup)] or found
     if len({each.target for each in found}) > 1:
         problem = f"{found[0].location} is in the stores of several handlers"
@@ -79,7 +79,7 @@ def prefer_folders(matches: Sequence[Match]) -> list[Match]:
     return sorted(matches, key=lambda each: not each.root.has_folders)
 
 
-def _to_address(call: Call, match: Match) -> Address:
+def to_address(call: Call, match: Match) -> Address:
     if not match.is_in_bucket:
         match = replace(match, path="/".join(each for each in match.path.split("/") if each not in ("", ".")))
     if match.path in ("", match.root.prefix):
@@ -97,7 +97,7 @@ def switch_key_and_prefix(call: Call, address: Address) -> Address | None:
     path = address.match.path
     if address.match.is_in_bucket:
         with suppress(CallError):
-            return _to_address(call, replace(address.match, path=path[:-1] if address.is_prefix else f"{path}/"))
+            return to_address(call, replace(address.match, path=path[:-1] if address.is_prefix else f"{path}/"))
     return None
 
 
@@ -136,7 +136,7 @@ def find_address_of(call: Call, cleanup: CleanupSpec) -> Address | None:
         matches = places.find_handlers_for_location(call, describe_location(call, cleanup))
     for each in matches:
         try:
-            address = _to_address(call, each) if each.handler == cleanup.handler else None
+            address = to_address(call, each) if each.handler == cleanup.handler else None
         except CallError as error:
             if error.field != "thing":
                 raise

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, expect_outcome, require
-from garbagetruck.cluster.api.erasing import locations, messages, plans, things
+from garbagetruck.cluster.api.erasing import folders, locations, messages, plans, things
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
@@ -67,13 +67,15 @@ async def erase(call: Call, request: erasure_pb2.EraseRequest) -> erasure_pb2.Er
 async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_dry_run: bool) -> Erasure:
     looks = 0
     while True:
-        found = await things.find(call, thing)
+        find = folders.plan_for_emptied_folder if thing.is_emptied_folder else things.find
+        found = await find(call, thing)
         if isinstance(found, Tombstone):
             return messages.describe_tombstone(call, found)
         if found.awaits_rename and not is_dry_run:
             await _wait_for_rename(call, thing)
         else:
-            await _refuse_needed_files(call, found)
+            if not thing.rows_were_read:
+                await _refuse_needed_files(call, found)
             operation = _build_operation(call, asked, found, thing)
             outcome = call.node.machine.check_erasure(operation) if is_dry_run else await _commit(call, operation)
             if outcome is None:

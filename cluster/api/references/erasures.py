@@ -24,15 +24,28 @@ PATIENCE_SHARE = 0.9
 
 async def refuse_needed_files(call: Call, locations: Mapping[str, str]) -> None:
     """Raise `CallError` unless no row names any of these files now. `locations` has their paths or URLs, by target."""
+    for refusal in (await find_needed_files(call, locations)).values():
+        raise refusal
+
+
+async def find_needed_files(call: Call, locations: Mapping[str, str]) -> dict[str, errors.CallError]:
+    """Return the refusal for each of these files that a row names now, or that `except` covers, by its target.
+
+    The rows are read once for all of them. Raise `CallError` if that fails.
+    """
     references = call.node.references
     targets = [each for each in locations if references.find_place_of(each)]
-    if not targets:
-        return
+    refusals = {}
     for each in filter(references.is_excepted, targets):
-        raise _build_refusal(f"the option `except` of its place covers {locations[each]}; take it out of that first")
-    for target, column in (await _ask_rows(call, targets)).items():
+        why = f"the option `except` of its place covers {locations[each]}; take it out of that first"
+        refusals[each] = _build_refusal(why)
+    asked = [each for each in targets if each not in refusals]
+    columns = await _ask_rows(call, asked) if asked else {}
+    for target, column in columns.items():
         remedy = "delete that row, or give it another value, and erase the file again"
-        raise _build_refusal(f"a row refers to {locations[target]} in {column}; {remedy}", ("column", column))
+        why = f"a row refers to {locations[target]} in {column}; {remedy}"
+        refusals[target] = _build_refusal(why, ("column", column))
+    return refusals
 
 
 async def _ask_rows(call: Call, targets: Sequence[str]) -> Mapping[str, str]:

@@ -1,4 +1,6 @@
-"""Runs one job of a survey in a child process of low priority, so that neither its time nor its memory is the node's.
+"""Runs one job of a survey in a child process, so that neither its time nor its memory is the node's.
+
+The child has the lowest priority, unless the job is `Urgent`.
 
 The job is pickled into the child's standard input. The child answers with a `None` now and then while it makes
 progress, and last with its result. It ends when its standard input is closed, as it is when the node dies.
@@ -14,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any, BinaryIO, Protocol
 
 from garbagetruck.base.children import python
@@ -32,6 +35,10 @@ class JobError(Exception):
     """A job has no result. The message says why and what to do, and has no secret."""
 
 
+class Urgent[ResultT](partial[ResultT]):
+    """A job for which somebody waits. It runs at the priority of the node."""
+
+
 class RunJob(Protocol):
     """A function like `run_in_child`."""
 
@@ -42,7 +49,7 @@ async def run_in_child[ResultT](job: Callable[[], ResultT], /) -> ResultT:
     """Return the job's result. Raise `JobError`."""
     loop = asyncio.get_running_loop()
     thread = ThreadPoolExecutor(1, "survey")
-    starting = thread.submit(_start)
+    starting = thread.submit(_start, 0 if isinstance(job, Urgent) else NICENESS)
     try:
         child = await asyncio.shield(asyncio.wrap_future(starting))
         assert child.stdin and child.stdout
@@ -75,8 +82,8 @@ def run_here[ResultT](job: Callable[[], ResultT]) -> ResultT:
         raise JobError(str(error)) from None
 
 
-def _start() -> subprocess.Popen[bytes]:
-    command = (*python(), "-c", f"from {__name__} import serve; serve()")
+def _start(niceness: int) -> subprocess.Popen[bytes]:
+    command = (*python(), "-c", f"from {__name__} import serve; serve({niceness})")
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0)  # noqa: S603
 
 
@@ -98,8 +105,8 @@ def _reap(child: subprocess.Popen[bytes]) -> None:
 # -- In the child ------------------------------------------------------------------------------------------------------
 
 
-def serve() -> None:
-    os.nice(NICENESS)
+def serve(niceness: int) -> None:
+    os.nice(niceness)
     answers = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # a library may print
     job = pickle.load(sys.stdin.buffer)  # noqa: S301 - it comes from the node

@@ -37,6 +37,9 @@ QUEUE_MAX = 4 * GROUP_MAX
 """The most resources that wait to be forgotten or postponed, and the most erasures that wait for one place's rows."""
 CLEARED_S = 10.0
 """How long the answer of the rows serves an erasure."""
+GATHER_PAUSE_S = 0.25
+"""While further erasures keep arriving within this time, the next reading of the rows waits for them."""
+GATHER_PAUSES_MAX = 40
 BLOCKED_AGAIN_MS = 10 * MINUTE_MS
 """For how long a cleanup is postponed in a place that cannot be surveyed. The next survey ends that wait."""
 HAS_GUESTS = "another resource protects the file, because it is being read, or has a ticket or a hold"
@@ -155,6 +158,8 @@ class Gate:
                 for _ in group:
                     settled = queue.popleft().key
                     self._on_end(settled, Next.REST if settled in failed else Next.FREE)
+                if key:
+                    await _wait_while_growing(queue)
 
         def give_back_if_cancelled(task: asyncio.Task[None]) -> None:
             while task.cancelled() and queue:
@@ -225,6 +230,16 @@ class Gate:
                 return _wait_for(place, Ruling(Course.WAIT, f"{NOT_AS_SURVEYED}, so {NEXT_SURVEY}"))
             return ruling
         return CLEAN
+
+
+async def _wait_while_growing(erasures: deque[Resource]) -> None:
+    """Let the marks of a whole prefix gather, so that one reading of the rows serves a full queue of them."""
+    length = 0
+    for _ in range(GATHER_PAUSES_MAX):
+        if len(erasures) in (length, QUEUE_MAX):
+            return
+        length = len(erasures)
+        await asyncio.sleep(GATHER_PAUSE_S)
 
 
 def _wait_for(place: Place, ruling: Ruling) -> Ruling:

@@ -8,7 +8,7 @@ from functools import partial
 
 from garbagetruck.base.references import Holding, Summary
 from garbagetruck.cluster.cleanup.references import jobs
-from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, run_here
+from garbagetruck.cluster.cleanup.references.child import JobError, RunJob, Urgent, run_here
 from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner, describe_rival
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.machine.machine import Machine
@@ -69,7 +69,7 @@ class Questions:
     async def _ask_rows(self, plan: Plan, paths: Collection[str]) -> Mapping[str, str] | JobError:
         owner = build_owner(self._machine, plan.target)
         try:
-            answer = await self._run_job(partial(jobs.ask_rows, plan.describe(), plan.declarations, owner, paths))
+            answer = await self._run_job(Urgent(jobs.ask_rows, plan.describe(), plan.declarations, owner, paths))
         except JobError as error:
             return error
         return JobError(describe_rival(str(answer), plan.handler)) if isinstance(answer, RivalError) else answer

@@ -1,11 +1,11 @@
 """The queries of `erasing`, which `Machine` offers. Nothing here changes the state."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from garbagetruck.cluster.machine import erasure_marks, keeping
 from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.erasing import cancelling, checks
-from garbagetruck.cluster.machine.records import EndedErasure, Erasure, Resource
+from garbagetruck.cluster.machine.records import EndedErasure, Erasure, RecentKeep, Resource
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.state.reader import StateReader
@@ -43,6 +43,17 @@ class ErasureQueries(StateReader):
         """Return True if an erasure, of whatever resource, will delete something that was kept under this name."""
         fingerprints = self._state.erasures.kept_fingerprints
         return bool(fingerprints) and keeping.is_any_kept_under_name(self._state, (namespace, name), fingerprints)
+
+    def list_recent_keeps(self, namespace: str) -> Iterator[RecentKeep]:
+        """Iterate over the latest kept names of a namespace, with their cleanups. Some may be kept no longer."""
+        return (each for each in self._state.recent_keeps.values() if each.namespace == namespace)
+
+    def has_unlisted_keep(self, namespace: str, is_in_history: Callable[[int], bool]) -> bool:
+        """Return True if a target is kept under a name that neither the recent keeps nor the history have.
+
+        `is_in_history` says whether the history has every keep from a cluster time on.
+        """
+        return keeping.has_unlisted_keep(self._state, namespace, is_in_history)
 
     def check_erasure(self, operation: EraseResource) -> Refused | None:
         """Return the refusal that this valid operation would get now, or None."""

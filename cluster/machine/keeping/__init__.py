@@ -20,6 +20,7 @@ being removed. `recent_keeps` has the cleanups of the latest kept names, for `er
 
 Files, from the top:
 - `erased_keeps` decides which keeps an erasure may end.
+- `kept_names` finds out whether the names of all keeps can still be listed.
 - `unkeeping` makes kept targets temporary again, unless somebody is reading them.
 - `keeps` records a keep.
 - `lookups` finds out what is kept, and `queries` offers that to the node.
@@ -38,6 +39,7 @@ from garbagetruck.cluster.machine.keeping.erased_keeps import (
     remove_some_for_erasure,
 )
 from garbagetruck.cluster.machine.keeping.keeps import on_lost_lease_replaced, remember, remember_name, remember_target
+from garbagetruck.cluster.machine.keeping.kept_names import has_unlisted_keep
 from garbagetruck.cluster.machine.keeping.lookups import (
     are_targets_certainly_not_kept,
     blocks_cleanup,
@@ -75,6 +77,7 @@ __all__ = [
     "list_kept_fingerprints",
     "is_any_kept_under_name",
     "remove_some_for_erasure",
+    "has_unlisted_keep",
     # The sweep runs.
     "has_sweep_work",
     "sweep",

@@ -17,7 +17,7 @@ from garbagetruck.v1 import resource_pb2 as garbagetruck_dot_v1_dot_resource__pb
 from garbagetruck.v1 import temporary_pb2 as garbagetruck_dot_v1_dot_temporary__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/erasure.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\x1a\x1egarbagetruck/v1/resource.proto\x1a\x1fgarbagetruck/v1/temporary.proto\"P\n\x05Thing\x12\x0c\n\x04text\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x12\n\ngeneration\x18\x03 \x01(\x03\"\xf9\x01\n\x07\x45rasure\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08resource\x18\x03 \x01(\t\x12,\n\x05state\x18\x04 \x01(\x0e\x32\x1d.garbagetruck.v1.ErasureState\x12/\n\x07targets\x18\x05 \x03(\x0b\x32\x1e.garbagetruck.v1.ErasureTarget\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12,\n\tobstacles\x18\x08 \x03(\x0b\x32\x19.garbagetruck.v1.Obstacle\x12\x11\n\thas_begun\x18\t \x01(\x08\"\xd3\x01\n\rErasureTarget\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x10\n\x08location\x18\x02 \x01(\t\x12\x0f\n\x07is_kept\x18\x03 \x01(\x08\x12\x13\n\x06\x65xists\x18\x04 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x0ctrash_copies\x18\x05 \x01(\x03\x12\x10\n\x08versions\x18\x06 \x01(\x03\x12\x12\n\nis_partial\x18\x07 \x01(\x08\x12\x11\n\tis_folder\x18\x08 \x01(\x08\x12\x0f\n\x07mention\x18\t \x01(\t\x12\x0f\n\x07kept_by\x18\n \x01(\tB\t\n\x07_exists\"\x8c\x01\n\x0c\x45raseRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05thing\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"k\n\rEraseResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure\"U\n\x11GetErasureRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08resource\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x04 \x01(\x03\"p\n\x12GetErasureResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure\"\x94\x01\n\x14\x43\x61ncelErasureRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05thing\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"s\n\x15\x43\x61ncelErasureResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure*\xb7\x01\n\x0c\x45rasureState\x12\x1d\n\x19\x45RASURE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45RASURE_STATE_PLANNED\x10\x01\x12\x19\n\x15\x45RASURE_STATE_WAITING\x10\x02\x12\x18\n\x14\x45RASURE_STATE_ERASED\x10\x03\x12\x1b\n\x17\x45RASURE_STATE_CANCELLED\x10\x04\x12\x1b\n\x17\x45RASURE_STATE_NOT_FOUND\x10\x05\x32\x8f\x02\n\x0e\x45rasureService\x12\x46\n\x05\x45rase\x12\x1d.garbagetruck.v1.EraseRequest\x1a\x1e.garbagetruck.v1.EraseResponse\x12U\n\nGetErasure\x12\".garbagetruck.v1.GetErasureRequest\x1a#.garbagetruck.v1.GetErasureResponse\x12^\n\rCancelErasure\x12%.garbagetruck.v1.CancelErasureRequest\x1a&.garbagetruck.v1.CancelErasureResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/erasure.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\x1a\x1egarbagetruck/v1/resource.proto\x1a\x1fgarbagetruck/v1/temporary.proto\"\x83\x01\n\x05Thing\x12\x0c\n\x04text\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x12\n\ngeneration\x18\x03 \x01(\x03\x12\x16\n\x0erows_were_read\x18\x04 \x01(\x08\x12\x19\n\x11is_emptied_folder\x18\x05 \x01(\x08\"\xf9\x01\n\x07\x45rasure\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08resource\x18\x03 \x01(\t\x12,\n\x05state\x18\x04 \x01(\x0e\x32\x1d.garbagetruck.v1.ErasureState\x12/\n\x07targets\x18\x05 \x03(\x0b\x32\x1e.garbagetruck.v1.ErasureTarget\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12,\n\tobstacles\x18\x08 \x03(\x0b\x32\x19.garbagetruck.v1.Obstacle\x12\x11\n\thas_begun\x18\t \x01(\x08\"\xd3\x01\n\rErasureTarget\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x10\n\x08location\x18\x02 \x01(\t\x12\x0f\n\x07is_kept\x18\x03 \x01(\x08\x12\x13\n\x06\x65xists\x18\x04 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x0ctrash_copies\x18\x05 \x01(\x03\x12\x10\n\x08versions\x18\x06 \x01(\x03\x12\x12\n\nis_partial\x18\x07 \x01(\x08\x12\x11\n\tis_folder\x18\x08 \x01(\x08\x12\x0f\n\x07mention\x18\t \x01(\t\x12\x0f\n\x07kept_by\x18\n \x01(\tB\t\n\x07_exists\"\x8c\x01\n\x0c\x45raseRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05thing\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"k\n\rEraseResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure\"U\n\x11GetErasureRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08resource\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x04 \x01(\x03\"p\n\x12GetErasureResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure\"\x94\x01\n\x14\x43\x61ncelErasureRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05thing\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"s\n\x15\x43\x61ncelErasureResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07\x65rasure\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Erasure\"c\n\x11ListPrefixRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12&\n\x06prefix\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x13\n\x0bonly_marked\x18\x03 \x01(\x08\"\xc2\x01\n\x12ListPrefixResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x10\n\x08location\x18\x02 \x01(\t\x12-\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x1c.garbagetruck.v1.PrefixEntry\x12&\n\x06\x66older\x18\x04 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x12\n\nwas_erased\x18\x05 \x01(\x08\"Z\n\x0bPrefixEntry\x12\r\n\x05label\x18\x01 \x01(\t\x12%\n\x05thing\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Thing\x12\x15\n\rstays_because\x18\x03 \x01(\t*\xb7\x01\n\x0c\x45rasureState\x12\x1d\n\x19\x45RASURE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45RASURE_STATE_PLANNED\x10\x01\x12\x19\n\x15\x45RASURE_STATE_WAITING\x10\x02\x12\x18\n\x14\x45RASURE_STATE_ERASED\x10\x03\x12\x1b\n\x17\x45RASURE_STATE_CANCELLED\x10\x04\x12\x1b\n\x17\x45RASURE_STATE_NOT_FOUND\x10\x05\x32\xe6\x02\n\x0e\x45rasureService\x12\x46\n\x05\x45rase\x12\x1d.garbagetruck.v1.EraseRequest\x1a\x1e.garbagetruck.v1.EraseResponse\x12U\n\nGetErasure\x12\".garbagetruck.v1.GetErasureRequest\x1a#.garbagetruck.v1.GetErasureResponse\x12^\n\rCancelErasure\x12%.garbagetruck.v1.CancelErasureRequest\x1a&.garbagetruck.v1.CancelErasureResponse\x12U\n\nListPrefix\x12\".garbagetruck.v1.ListPrefixRequest\x1a#.garbagetruck.v1.ListPrefixResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,26 +25,32 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'garbagetruck.v1.erasure_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017garbagetruck.v1Z\036garbagetruck/v1;garbagetruckv1'
-  _globals['_ERASURESTATE']._serialized_start=1415
-  _globals['_ERASURESTATE']._serialized_end=1598
-  _globals['_THING']._serialized_start=145
-  _globals['_THING']._serialized_end=225
-  _globals['_ERASURE']._serialized_start=228
-  _globals['_ERASURE']._serialized_end=477
-  _globals['_ERASURETARGET']._serialized_start=480
-  _globals['_ERASURETARGET']._serialized_end=691
-  _globals['_ERASEREQUEST']._serialized_start=694
-  _globals['_ERASEREQUEST']._serialized_end=834
-  _globals['_ERASERESPONSE']._serialized_start=836
-  _globals['_ERASERESPONSE']._serialized_end=943
-  _globals['_GETERASUREREQUEST']._serialized_start=945
-  _globals['_GETERASUREREQUEST']._serialized_end=1030
-  _globals['_GETERASURERESPONSE']._serialized_start=1032
-  _globals['_GETERASURERESPONSE']._serialized_end=1144
-  _globals['_CANCELERASUREREQUEST']._serialized_start=1147
-  _globals['_CANCELERASUREREQUEST']._serialized_end=1295
-  _globals['_CANCELERASURERESPONSE']._serialized_start=1297
-  _globals['_CANCELERASURERESPONSE']._serialized_end=1412
-  _globals['_ERASURESERVICE']._serialized_start=1601
-  _globals['_ERASURESERVICE']._serialized_end=1872
+  _globals['_ERASURESTATE']._serialized_start=1857
+  _globals['_ERASURESTATE']._serialized_end=2040
+  _globals['_THING']._serialized_start=146
+  _globals['_THING']._serialized_end=277
+  _globals['_ERASURE']._serialized_start=280
+  _globals['_ERASURE']._serialized_end=529
+  _globals['_ERASURETARGET']._serialized_start=532
+  _globals['_ERASURETARGET']._serialized_end=743
+  _globals['_ERASEREQUEST']._serialized_start=746
+  _globals['_ERASEREQUEST']._serialized_end=886
+  _globals['_ERASERESPONSE']._serialized_start=888
+  _globals['_ERASERESPONSE']._serialized_end=995
+  _globals['_GETERASUREREQUEST']._serialized_start=997
+  _globals['_GETERASUREREQUEST']._serialized_end=1082
+  _globals['_GETERASURERESPONSE']._serialized_start=1084
+  _globals['_GETERASURERESPONSE']._serialized_end=1196
+  _globals['_CANCELERASUREREQUEST']._serialized_start=1199
+  _globals['_CANCELERASUREREQUEST']._serialized_end=1347
+  _globals['_CANCELERASURERESPONSE']._serialized_start=1349
+  _globals['_CANCELERASURERESPONSE']._serialized_end=1464
+  _globals['_LISTPREFIXREQUEST']._serialized_start=1466
+  _globals['_LISTPREFIXREQUEST']._serialized_end=1565
+  _globals['_LISTPREFIXRESPONSE']._serialized_start=1568
+  _globals['_LISTPREFIXRESPONSE']._serialized_end=1762
+  _globals['_PREFIXENTRY']._serialized_start=1764
+  _globals['_PREFIXENTRY']._serialized_end=1854
+  _globals['_ERASURESERVICE']._serialized_start=2043
+  _globals['_ERASURESERVICE']._serialized_end=2401
 # @@protoc_insertion_point(module_scope)

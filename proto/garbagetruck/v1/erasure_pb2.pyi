@@ -69,12 +69,20 @@ class Thing(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    ROWS_WERE_READ_FIELD_NUMBER: _builtins.int
+    IS_EMPTIED_FOLDER_FIELD_NUMBER: _builtins.int
     text: _builtins.str
-    """A resource's name, an absolute path, a file:// URL, or an object's URL, such as s3://BUCKET/KEY."""
+    """The name of a tracked resource, an absolute path, a file:// URL, or an object's URL, such as s3://BUCKET/KEY."""
     generation: _builtins.int
     """Set for a resource that was found in a listing, and not named by a person. `text` is then only a name, the resource
     must be in this generation, and it is refused if it is kept, contains something kept, or is in doubt.
     """
+    rows_were_read: _builtins.bool
+    """Set by ListPrefix, which has read the rows of a place for all its files at once. Erase does not read them again,
+    so a row that has come since makes the erasure wait.
+    """
+    is_emptied_folder: _builtins.bool
+    """Set by ListPrefix. `place` is a folder or a prefix, which is refused unless nothing is left below it."""
     @_builtins.property
     def place(self) -> _temporary_pb2.Place:
         """Where the caller sees the thing, if it is or may be a local path in a root. A link at its end is not followed."""
@@ -85,10 +93,12 @@ class Thing(_message.Message):
         text: _builtins.str = ...,
         place: _temporary_pb2.Place | None = ...,
         generation: _builtins.int = ...,
+        rows_were_read: _builtins.bool = ...,
+        is_emptied_folder: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "place", b"place", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_emptied_folder", b"is_emptied_folder", "place", b"place", "rows_were_read", b"rows_were_read", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -425,3 +435,113 @@ class CancelErasureResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CancelErasureResponse: _TypeAlias = CancelErasureResponse  # noqa: Y015
+
+@_typing.final
+class ListPrefixRequest(_message.Message):
+    """Which prefix to list."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    ONLY_MARKED_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace of the things. Empty = "default"."""
+    only_marked: _builtins.bool
+    """List only the resources that are marked for erasure, and ask no store."""
+    @_builtins.property
+    def prefix(self) -> Global___Thing:
+        """A folder's path or URL, or else the start of resources' names. It ends at a slash, so `a/1` never covers `a/17`.
+        Unless `text` ends in a slash, it also covers the thing that is exactly `a/1`.
+        """
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        prefix: Global___Thing | None = ...,
+        only_marked: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "only_marked", b"only_marked", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPrefixRequest: _TypeAlias = ListPrefixRequest  # noqa: Y015
+
+@_typing.final
+class ListPrefixResponse(_message.Message):
+    """What lies below a prefix."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    WAS_ERASED_FIELD_NUMBER: _builtins.int
+    location: _builtins.str
+    """The nodes' path or URL of the folder, without a slash at its end. Empty: it is a prefix of names."""
+    was_erased: _builtins.bool
+    """The record of deletions has an erasure below the prefix."""
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixEntry]:
+        """Everything that is left."""
+
+    @_builtins.property
+    def folder(self) -> Global___Thing:
+        """The folder itself, if it is there or kept, and may be removed once it is empty."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        location: _builtins.str = ...,
+        entries: _abc.Iterable[Global___PrefixEntry] | None = ...,
+        folder: Global___Thing | None = ...,
+        was_erased: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "folder", b"folder", "header", b"header", "location", b"location", "was_erased", b"was_erased"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPrefixResponse: _TypeAlias = ListPrefixResponse  # noqa: Y015
+
+@_typing.final
+class PrefixEntry(_message.Message):
+    """One thing below a prefix, or a reason why there may be things that cannot be listed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    THING_FIELD_NUMBER: _builtins.int
+    STAYS_BECAUSE_FIELD_NUMBER: _builtins.int
+    label: _builtins.str
+    """Its path or URL, or the name of its resource, for people."""
+    stays_because: _builtins.str
+    """Why it is not, with the remedy, as a sentence for people."""
+    @_builtins.property
+    def thing(self) -> Global___Thing:
+        """What to give to Erase. Absent: it is not erased with the prefix."""
+
+    def __init__(
+        self,
+        *,
+        label: _builtins.str = ...,
+        thing: Global___Thing | None = ...,
+        stays_because: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["thing", b"thing"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "stays_because", b"stays_because", "thing", b"thing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefixEntry: _TypeAlias = PrefixEntry  # noqa: Y015

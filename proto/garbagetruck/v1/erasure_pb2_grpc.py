@@ -32,6 +32,11 @@ class ErasureServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureResponse.FromString,
                 _registered_method=True)
+        self.ListPrefix = channel.unary_unary(
+                '/garbagetruck.v1.ErasureService/ListPrefix',
+                request_serializer=garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixResponse.FromString,
+                _registered_method=True)
 
 
 class ErasureServiceServicer:
@@ -72,6 +77,18 @@ class ErasureServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListPrefix(self, request, context):
+        """Lists what lies below a folder or a prefix of names, and changes nothing. A client erases each entry, and then lists
+        again: the prefix is erased only once no entry is left.
+
+        Errors: INVALID_ARGUMENT (prefix: it is a root or a whole place, has two meanings or more than 10,000 things, or no
+        node can list it), FAILED_PRECONDITION (TARGET_OVERLAPS: it lies in a leased folder), UNAVAILABLE (HANDLER_DISABLED:
+        the store, or the database of its place, does not answer).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ErasureServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -89,6 +106,11 @@ def add_ErasureServiceServicer_to_server(servicer, server):
                     servicer.CancelErasure,
                     request_deserializer=garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureResponse.SerializeToString,
+            ),
+            'ListPrefix': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPrefix,
+                    request_deserializer=garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -174,6 +196,33 @@ class ErasureService:
             '/garbagetruck.v1.ErasureService/CancelErasure',
             garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureRequest.SerializeToString,
             garbagetruck_dot_v1_dot_erasure__pb2.CancelErasureResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.ErasureService/ListPrefix',
+            garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_erasure__pb2.ListPrefixResponse.FromString,
             options,
             channel_credentials,
             insecure,

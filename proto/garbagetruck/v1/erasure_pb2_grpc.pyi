@@ -39,6 +39,14 @@ class ErasureServiceStub:
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND: it is not marked), INVALID_ARGUMENT (thing, reason, actor),
     FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED).
     """
+    ListPrefix: _aio.UnaryUnaryMultiCallable[_erasure_pb2.ListPrefixRequest, _erasure_pb2.ListPrefixResponse]
+    """Lists what lies below a folder or a prefix of names, and changes nothing. A client erases each entry, and then lists
+    again: the prefix is erased only once no entry is left.
+
+    Errors: INVALID_ARGUMENT (prefix: it is a root or a whole place, has two meanings or more than 10,000 things, or no
+    node can list it), FAILED_PRECONDITION (TARGET_OVERLAPS: it lies in a leased folder), UNAVAILABLE (HANDLER_DISABLED:
+    the store, or the database of its place, does not answer).
+    """
 
 class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
     """Erases things for good. A client calls Erase, and then GetErasure until the state is no longer WAITING. All calls need
@@ -82,6 +90,20 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: it is not marked), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (RESOURCE_BEING_CLEANED, RESOURCE_CHANGED).
+        """
+
+    @_abc_1.abstractmethod
+    def ListPrefix(
+        self,
+        request: _erasure_pb2.ListPrefixRequest,
+        context: _aio.ServicerContext[_erasure_pb2.ListPrefixRequest, _abc.Awaitable[_erasure_pb2.ListPrefixResponse]],
+    ) -> _abc.Awaitable[_erasure_pb2.ListPrefixResponse]:
+        """Lists what lies below a folder or a prefix of names, and changes nothing. A client erases each entry, and then lists
+        again: the prefix is erased only once no entry is left.
+
+        Errors: INVALID_ARGUMENT (prefix: it is a root or a whole place, has two meanings or more than 10,000 things, or no
+        node can list it), FAILED_PRECONDITION (TARGET_OVERLAPS: it lies in a leased folder), UNAVAILABLE (HANDLER_DISABLED:
+        the store, or the database of its place, does not answer).
         """
 
 def add_ErasureServiceServicer_to_server(servicer: ErasureServiceServicer, server: _aio.Server) -> None: ...

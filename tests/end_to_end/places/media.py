@@ -1,5 +1,6 @@
 """The store of a place, as its application reaches it: a folder in a root with a trash, or a bucket with versions."""
 
+import re
 import secrets
 from contextlib import closing, contextmanager
 
@@ -17,7 +18,16 @@ class Folder:
         self.handler = {"kind": "file", "roots": [str(root)], "trash": "1d"}
 
     def write(self, name, content):
+        (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / name).write_bytes(content)
+
+    def exists(self, name):
+        return (self.folder / name).exists()
+
+    def list_contents(self):
+        """Return the contents of all photos in the root and its trash, in which the files have other names."""
+        contents = (each.read_bytes() for each in self.folder.parent.rglob("*") if each.is_file())
+        return {each.decode() for each in contents if re.fullmatch(rb"[\w/]+\.jpg", each)}
 
     def read(self, name):
         return (self.folder / name).read_bytes()
@@ -52,6 +62,18 @@ class Bucket:
 
     def write(self, name, content):
         self._s3.put_object(Bucket=self._name, Key=f"photos/{name}", Body=content)
+
+    def exists(self, name):
+        return "Contents" in self._s3.list_objects_v2(Bucket=self._name, Prefix=f"photos/{name}")
+
+    def list_contents(self):
+        """Return the names of all objects that have a version or a delete marker."""
+        pages = self._s3.get_paginator("list_object_versions").paginate(Bucket=self._name)
+        keys = {each["Key"] for page in pages for kind in ("Versions", "DeleteMarkers") for each in page.get(kind, ())}
+        return {each.removeprefix("photos/") for each in keys if each.endswith(".jpg")}
+
+    def format_cleanup(self, name):
+        return f"media,bucket={self._name}:key=photos/{name}"
 
     def read(self, name):
         with closing(self._s3.get_object(Bucket=self._name, Key=f"photos/{name}")["Body"]) as body:

@@ -78,7 +78,7 @@ ALLOWED = {
     f"NoteCopy {RENEWALS}",
     "client operator admin": "Release BatchRelease CloseSession CloseSilentSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "
-    "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants Erase GetErasure CancelErasure",
+    "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants Erase GetErasure CancelErasure ListPrefix",
     "admin": "AcceptStores Approve BoundStories SetFleetBrake AddMember RemoveMember SetLimits Set Delete",
 }
 ROLES = ("monitor", "viewer", "client", "worker", "operator", "admin")

@@ -17,7 +17,16 @@ from tests.unit.api.callers import ALLOWED, BY_ROLE, HARMLESS, METHODS, Caller, 
 from tests.unit.api.stand import closed, stand
 from tests.unit.api.valid_requests import GOOD
 
-NOT_LOGGED = {"ListSnapshots", "VerifySnapshot", "CheckGrants", "GetErasure", "Release", "BatchRelease", "CloseSession"}
+NOT_LOGGED = {
+    "ListSnapshots",
+    "VerifySnapshot",
+    "CheckGrants",
+    "GetErasure",
+    "ListPrefix",
+    "Release",
+    "BatchRelease",
+    "CloseSession",
+}
 """Of what only operators or holders may call: the reads, and what holders do all the time."""
 
 

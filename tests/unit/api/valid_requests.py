@@ -78,6 +78,7 @@ GOOD: dict[str, dict[str, Any]] = {
     },
     "ErasureService.Erase": {"thing": erasure_pb2.Thing(text="r"), "reason": "why", "actor": "me"},
     "ErasureService.GetErasure": {"resource": "r", "id": 1},
+    "ErasureService.ListPrefix": {"prefix": erasure_pb2.Thing(text="r/")},
     "ErasureService.CancelErasure": {"thing": erasure_pb2.Thing(text="r"), "actor": "me"},
     "WorkerService.Poll": {"worker_id": WORKER_ID, "handler": "carts", "name": "w", "concurrency": 1},
     "WorkerService.Begin": {"worker_id": WORKER_ID, "task_ids": ["x"]},

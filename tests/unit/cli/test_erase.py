@@ -10,9 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.commands.erase import LISTINGS_MAX
 from garbagetruck.cli.erasing.steps import CONCURRENT_CALLS_MAX
-from garbagetruck.v1 import cleanup_pb2, resource_pb2
 from garbagetruck.v1 import erasure_pb2 as pb
 from tests.unit.client.fake_cluster import abort, nodes, refusal, unavailable_for_long
 
@@ -28,8 +26,10 @@ def erasure(name, state, **fields):
     return pb.Erasure(resource=name, state=f"ERASURE_STATE_{state}", obstacles=obstacles, **fields)
 
 
-def listing(*names):
-    return resource_pb2.ListResourcesResponse(resources=[{"name": each, "generation": 5} for each in names])
+def listing(*names, stays=(), **fields):
+    entries = [{"label": each, "thing": {"text": each, "generation": 5}} for each in names]
+    entries += [{"label": each, "stays_because": f"a row refers to {each}"} for each in stays]
+    return pb.ListPrefixResponse(entries=entries, **fields)
 
 
 def cancelled(**fields):
@@ -52,7 +52,6 @@ async def node():
     async with nodes(1) as (running,):
         running.answer("Erase", mark)
         running.answer("GetErasure", read)
-        running.answer("ListCleanups", cleanup_pb2.ListCleanupsResponse())
         yield running
 
 
@@ -125,7 +124,8 @@ async def test_further_targets_of_a_path_are_named_as_such(node):
 
 @pytest.mark.long
 async def test_things_that_wait_do_not_hide_one_that_is_erased(node):
-    node.answer("ListResources", listing(*(f"held{each}" for each in range(CONCURRENT_CALLS_MAX)), "z"))
+    held = [f"held{each}" for each in range(CONCURRENT_CALLS_MAX)]
+    node.answer("ListPrefix", listing(*held, "z"), listing(*held))
     ran = await erase(node, "--prefix p --reason r --yes --timeout 2s -o name", 5)
     assert ran.stdout == "z\n"
     assert "garbagetruck erase --cancel --prefix p\n" in ran.stderr
@@ -172,41 +172,72 @@ async def test_a_name_that_changes_during_the_prompt_is_not_marked(node):
     assert marks(node) == []
 
 
+async def test_a_dry_run_says_that_a_query_has_kept_a_file(node):
+    target = {"location": "/files/a", "is_kept": True, "kept_by": "a query kept it"}
+    node.answer("Erase", pb.EraseResponse(erasure=erasure("a", "PLANNED", targets=[target])))
+    assert "  /files/a (a query kept it, " in (await erase(node, "a --dry-run")).stdout
+
+
 @pytest.mark.usefixtures("_terminal")
-async def test_a_resource_that_appears_after_the_prompt_is_asked_about(node):
-    node.answer("ListResources", listing("p/1"), listing("p/1", "p/2"))
-    ran = await erase(node, "--prefix p/ --reason r", 1, "y\nn\n")
+async def test_i20_what_appears_after_the_prompt_is_not_marked_and_fails_the_command(node):
+    node.answer("ListPrefix", listing("p/1"), listing("p/1", "p/2"), listing("p/2"))
+    ran = await erase(node, "--prefix p/ --reason r", 5, "y\n")
     assert marks(node) == ["p/1"]
-    assert re.search(r"1 further thing will be.*that it has begun stand", ran.stderr, re.DOTALL)
+    assert "p/2: it has appeared" in ran.stderr
 
 
-async def test_a_prefix_is_listed_until_nothing_is_unmarked(node):
-    node.answer("ListResources", listing("p/1"), listing("p/1", "p/2"))
-    ran = await erase(node, "--prefix p/ --reason r --yes -o json")
-    assert states(ran) == {"p/1": "erased", "p/2": "erased"}
-    assert [each.thing.generation for each in node.requests("Erase")] == [5, 5]
-    assert "Kept files have to be named" in ran.stderr
+@pytest.mark.usefixtures("_terminal")
+async def test_a_file_that_a_row_names_after_the_prompt_is_not_marked(node):
+    node.answer("ListPrefix", listing("p/1", "p/2"), listing("p/1", stays=["p/2"]), listing(stays=["p/2"]))
+    ran = await erase(node, "--prefix p/ --reason r", 5, "y\n")
+    assert marks(node) == ["p/1"]
+    assert re.search(r"2 targets in all.*2 things will be deleted.*a row refers to p/2", ran.stderr, re.DOTALL)
 
 
-async def test_a_prefix_that_keeps_growing_is_no_success(node):
-    node.answer("ListResources", *(listing(f"p/{each}") for each in range(LISTINGS_MAX + 1)))
-    assert "keep appearing" in (await erase(node, "--prefix p/ --reason r --yes", 5)).stderr
+@pytest.mark.parametrize(
+    ("last", "code", "state"),
+    [(listing(), 0, "erased"), (listing("p/1"), 5, "refused")],
+)
+async def test_i20_the_last_listing_decides_whether_a_prefix_is_erased(node, last, code, state):
+    node.answer("ListPrefix", listing("p/1"), last)
+    assert states(await erase(node, "--prefix p/ --reason r --yes -o json", code)) == {"p/1": state}
+    assert [each.thing.generation for each in node.requests("Erase")] == [5]
 
 
-async def test_a_prefix_without_a_trace_is_not_found(node):
-    node.answer("ListResources", listing())
-    assert states(await erase(node, "--prefix p/ --reason r --yes -o json", 4)) == {"p/": "not_found"}
+async def test_i20_a_prefix_is_no_success_without_its_last_listing(node):
+    node.answer("ListPrefix", listing("p/1"), unavailable_for_long("NO_LEADER"))
+    ran = await erase(node, "--prefix p/ --reason r --yes -o json", 3)
+    assert states(ran) == {"p/1": "erased", "p/": "unavailable"}
 
 
-@pytest.mark.parametrize(("erasure_ids", "code"), [([0], 4), ([7], 0), ([0, 7], 0), ([7, 0], 4)])
-async def test_i20_a_prefix_without_resources_succeeds_only_after_final_erasures(node, erasure_ids, code):
-    record = [
-        {"resource": "p/1", "target": "file:/files/1", "erasure_id": each, "cleaned_ms": 5} for each in erasure_ids
-    ]
-    node.answer("ListResources", listing())
-    node.answer("ListCleanups", cleanup_pb2.ListCleanupsResponse(cleanups=record))
-    said = (await erase(node, "--prefix p/ --reason r --yes", code)).stderr
-    assert ("p/1 (file:/files/1)" in said, "Kept files have to be named" in said) == (code == 4, True)
+async def test_any_refusal_below_a_prefix_has_one_exit_code(node):
+    node.answer("ListPrefix", listing("denied", "missing"), listing("denied"))
+    assert states(await erase(node, "--prefix p/ --reason r --yes -o json", 5)) == {"denied": "refused"}
+
+
+@pytest.mark.parametrize(("was_erased", "code", "told"), [(False, 4, {"p/": "not_found"}), (True, 0, {})])
+async def test_a_prefix_without_a_trace_is_not_found_unless_it_was_erased(node, was_erased, code, told):
+    node.answer("ListPrefix", listing(was_erased=was_erased))
+    assert states(await erase(node, "--prefix p/ --reason r --yes -o json", code)) == told
+
+
+async def test_a_node_that_cannot_list_a_prefix_is_named_as_the_problem(node):
+    node.answer("ListPrefix", refusal(grpc.StatusCode.UNIMPLEMENTED, "FEATURE_NOT_BUILT"))
+    assert "upgrade all nodes" in (await erase(node, "--prefix p/ --reason r --yes", 1)).stderr
+
+
+@pytest.mark.long
+async def test_the_timeout_counts_the_time_without_progress(node):
+    time_s = asyncio.get_running_loop().time
+    began_s = []
+
+    async def end_one_each_second(request, _context):
+        began_s.append(time_s())
+        state = "ERASED" if time_s() > began_s[0] + int(request.resource) else "WAITING"
+        return pb.GetErasureResponse(erasure=erasure(request.resource, state))
+
+    node.answer("GetErasure", end_one_each_second)
+    await erase(node, "1 2 3 4 5 --reason r --yes --timeout 3s")
 
 
 @pytest.mark.parametrize(
@@ -224,7 +255,7 @@ async def test_a_cancellation_succeeds_only_if_nothing_was_deleted(node, answers
 
 
 async def test_cancelling_a_prefix_skips_what_is_not_marked(node):
-    node.answer("ListResources", listing("p/1", "p/2"))
+    node.answer("ListPrefix", listing("p/1", "p/2"))
     node.answer("CancelErasure", cancelled(), NOT_FOUND)
     assert list(states(await erase(node, "--prefix p/ --cancel -o json")).values()) == ["cancelled"]
     assert states(await erase(node, "--prefix p/ --cancel -o json", 4)) == {"p/": "not_found"}

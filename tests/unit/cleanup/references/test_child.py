@@ -9,13 +9,17 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.cleanup.references import child
-from garbagetruck.cluster.cleanup.references.child import JobError, run_in_child
+from garbagetruck.cluster.cleanup.references.child import JobError, Urgent, run_in_child
 from garbagetruck.survey.databases.opening import open_database
 from tests.support.waiting import eventually
 
 
 async def test_job_runs_at_a_low_priority():
     assert await run_in_child(partial(os.nice, 0)) == child.NICENESS
+
+
+async def test_an_urgent_job_has_the_priority_of_the_node():
+    assert await run_in_child(Urgent(os.nice, 0)) == os.nice(0)
 
 
 async def test_what_a_job_prints_does_not_spoil_its_result():
@@ -36,7 +40,7 @@ async def test_killed_child_is_an_error():
 async def test_hanging_child_is_ended(monkeypatch, end):
     started = []
     start = child._start
-    monkeypatch.setattr(child, "_start", lambda: started.append(start()) or started[0])
+    monkeypatch.setattr(child, "_start", lambda niceness: started.append(start(niceness)) or started[0])
     monkeypatch.setattr(child, "SILENCE_S_MAX", 0.01 if end == "silence" else 900)
     job = asyncio.ensure_future(run_in_child(signal.pause))
     await eventually(lambda: started)
