@@ -143,7 +143,7 @@ class Job:
         if folder.state == "refused" and not isinstance(folder.error, errors.ResourceChanged):
             assert folder.error is not None, "a refusal is an error"
             print_note(f"Note: the emptied folder {folder.given} stays: {folder.error.message}")
-        elif folder.error is not None:
+        elif folder.error is not None and folder.state != "not_found":
             self.items.append(folder)
 
     def _run[T](self, step: Callable[[Steps], Awaitable[T]]) -> T:

@@ -8,6 +8,7 @@ from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
+from garbagetruck.base.waits import get_row
 from garbagetruck.cli.arguments.flags import Invocation, Output
 from garbagetruck.cli.erasing.items import Item
 from garbagetruck.cli.output import shapes
@@ -147,7 +148,7 @@ def _list_facts(target: ErasureTarget) -> Iterator[str]:
 def _describe_obstacles(invocation: Invocation, erasure: Erasure) -> Iterator[str]:
     there = replace(invocation, resource=erasure.resource)
     for each in erasure.obstacles:
-        yield f"  {each.kind}: {add_full_commands(there, each.description, each.advice)}"
+        yield f"  {get_row(each.kind).title}: {add_full_commands(there, each.description, each.advice)}"
 
 
 # -- Problems ----------------------------------------------------------------------------------------------------------

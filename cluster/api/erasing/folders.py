@@ -16,9 +16,9 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
-from garbagetruck.cluster.api.erasing import locations, plans, traces
+from garbagetruck.cluster.api.erasing import locations, paths, plans, traces
 from garbagetruck.cluster.api.erasing.locations import Address
-from garbagetruck.cluster.api.erasing.plans import Plan
+from garbagetruck.cluster.api.erasing.plans import Found
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
@@ -285,7 +285,7 @@ def _is_removable(call: Call, folder: Address) -> bool:
     return folder.match.root.has_folders and not has_place and locations.may_delete(call, folder.cleanup)
 
 
-async def plan_for_emptied_folder(call: Call, thing: Thing) -> Plan:
+async def plan_for_emptied_folder(call: Call, thing: Thing) -> Found:
     """Return the plan that removes an empty folder with the empty folders in it, and ends their keeps."""
     address = locations.resolve_place(call, thing.place)
     if address is None:
@@ -294,9 +294,9 @@ async def plan_for_emptied_folder(call: Call, thing: Thing) -> Plan:
     plans.require_right_to_delete(call, folder.cleanup, folder.location)
     if not _is_removable(call, folder):
         raise errors.invalid("thing", f"no folder may be deleted at {folder.location}; name the files in it")
-    if call.node.machine.namespaces_keeping(folder.target) - {call.namespace}:
-        raise plans.refuse_other_namespace(call, folder.location)
     if not _is_kept_by_worker(call, folder) and (await list_contents(call, folder, takes_itself=False)).entries:
         raise plans.refuse(Reason.RESOURCE_CHANGED, f"{folder.location} is not empty; erase it as a prefix again")
-    name, generation = plans.choose_name(call, folder, "")
-    return Plan(resource=name, generation=generation, cleanups=(folder.cleanup,), is_by_path=True, may_be_folder=True)
+    found = await paths.find(call, folder, takes_folder=True)
+    if found is None:
+        raise errors.from_reason("RESOURCE_NOT_FOUND", f"there is no trace of {folder.location}", field="thing")
+    return found

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, expect_outcome, require
-from garbagetruck.cluster.api.erasing import folders, locations, messages, plans, things
+from garbagetruck.cluster.api.erasing import folders, keepers, locations, messages, plans, things
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
@@ -74,8 +74,7 @@ async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_d
         if found.awaits_rename and not is_dry_run:
             await _wait_for_rename(call, thing)
         else:
-            if not thing.rows_were_read:
-                await _refuse_needed_files(call, found)
+            await _refuse_needed_files(call, found, thing)
             operation = _build_operation(call, asked, found, thing)
             outcome = call.node.machine.check_erasure(operation) if is_dry_run else await _commit(call, operation)
             if outcome is None:
@@ -86,12 +85,15 @@ async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_d
         await call.read()
 
 
-async def _refuse_needed_files(call: Call, plan: Plan) -> None:
+async def _refuse_needed_files(call: Call, plan: Plan, thing: Thing) -> None:
     """A thing that is marked already is not refused. Its erasure says which row it waits for."""
     resource = plans.find_tracked(call, plan.resource)
-    if resource is None or not resource.erasure_id:
+    if resource is not None and resource.erasure_id:
+        return
+    if not thing.rows_were_read:
         files = {each.target: locations.describe_location(call, each) for each in plan.cleanups}
         await erasures.refuse_needed_files(call, files)
+    await keepers.refuse_held(call, plan.cleanups)
 
 
 def _build_operation(call: Call, asked: EraseResource, plan: Plan, thing: Thing) -> EraseResource:

@@ -7,7 +7,6 @@ import asyncio
 from dataclasses import dataclass
 
 from garbagetruck.base.commands import PROGRAM, format_inline
-from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
@@ -56,19 +55,6 @@ async def search_prefix_instead(call: Call, address: Address, found: Search) -> 
         return address, found
     below = await search(call, prefix.cleanup)
     return (prefix if below.has_found else address), below
-
-
-async def search_recorded_target(call: Call, address: Address) -> tuple[Address, Search]:
-    """Search for a target from a keep or the history, which cannot tell the object `a` from the prefix `a/`.
-
-    If only the prefix is there, it is taken if it has a random name, which nothing else can share. Otherwise the caller
-    must name it, because its objects may have nothing to do with an object that is gone.
-    """
-    meant, found = await search_prefix_instead(call, address, await search(call, address.cleanup))
-    if meant != address and not DRAWN_NAME.search(address.match.path.rpartition("/")[2]):
-        problem = f"{address.location} is no object, but there are objects below it"
-        raise errors.invalid("thing", f"{problem}; to erase all of them, name {meant.location}")
-    return meant, found
 
 
 def foresee_failure(address: Address, found: Search) -> str:

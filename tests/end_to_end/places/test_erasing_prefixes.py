@@ -81,3 +81,20 @@ def test_i20_prefix_leaves_none_of_a_user_s_files_and_all_of_the_neighbours(requ
         site.line(erase)
         assert media.list_contents() == neighbours
         assert "is never erased" in site.line(f"erase --prefix {media.place} --dry-run", exits=1)[1]
+
+
+def test_i20_prefix_outside_a_place_takes_objects_that_stand_for_folders(tmp_path, bucket):
+    with Site(tmp_path / "nodes", bucket, None).running() as site:
+        for name in "users/1/", "users/1/deep/", "users/1/deep/100% (ü).jpg", "users/17/a.jpg":
+            bucket.write(name, b"")
+        assert "erase --prefix" in site.line(f"erase {bucket.place}users/1/ --dry-run", exits=1)[1]
+        site.line(f"erase --prefix {bucket.place}users/1/ --reason request --yes")
+        assert bucket.list_names() == {"users/17/a.jpg"}
+
+        for name in "users/2.jpg", "users/2.jpg/a.jpg":
+            bucket.write(name, b"")
+        bucket.delete("users/2.jpg/a.jpg")
+        site.line(f"erase --prefix {bucket.place}users/2.jpg/ --reason request --yes", exits=5)
+        assert "users/2.jpg" in bucket.list_names()
+        site.line(f"erase --prefix {bucket.place}users/2.jpg --reason request --yes")
+        assert bucket.list_contents() == {"users/17/a.jpg"}

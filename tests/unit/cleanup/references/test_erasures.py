@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.cleanup.references import gate
 from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.survey.places.interface import MARK
@@ -145,3 +146,22 @@ async def test_next_term_asks_about_what_the_last_one_had_taken(stage, file, mon
     stage.executor.started_leading(2)
     await stage.clean()
     assert not file.exists()
+
+
+@pytest.mark.long
+async def test_erasures_that_keep_arriving_share_one_reading_of_the_rows(stage, photos, monkeypatch):
+    files = [create(photos / str(number)) for number in range(6)]
+    readings = []
+
+    async def read_slowly(targets):
+        readings.append(len(targets))
+        await asyncio.sleep(gate.GATHER_PAUSE_S * 0.6)
+        return {}
+
+    monkeypatch.setattr(stage.references.surveyors, "ask_rows", read_slowly)
+    for each in files:
+        erase(stage, each)
+        stage.ledger.advance(1)
+        await asyncio.sleep(gate.GATHER_PAUSE_S * 0.4)
+    await eventually(lambda: sum(readings) >= len(files))
+    assert len(readings) <= 2
