@@ -863,9 +863,11 @@ class LeaseCalls(Service):
         kept_as: bool = False,
         lease_stays: bool = False,
     ) -> None:
-        options: Options = (("keep_resource", keep_resource), ("moved_away", moved_away), ("kept_as", kept_as))
-        if lease_stays:
-            options += (("lease_stays", True),)
+        options: Options = ()
+        if keep_resource:
+            options += (("keep_resource", True), ("lease_stays", lease_stays))
+        if moved_away:
+            options += (("moved_away", True), ("kept_as", kept_as))
         await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
 
     async def release_many(
@@ -949,9 +951,11 @@ def build_acquire_item(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireIt
         generation=asked.generation,
         lost_generation=asked.lost_generation,
         ticket=asked.ticket,
-        drawn=asked.drawn,
-        keeps_on_success=asked.keeps_on_success,
     )
+    if asked.drawn:
+        item.drawn = True
+    if asked.keeps_on_success:
+        item.keeps_on_success = True
     if asked.reads:
         item.reads = asked.reads
     if asked.root is not None:

@@ -531,7 +531,7 @@ class Registration:
                     keep_resource=keep_resource,
                     moved_away=tracked.moved_away,
                     kept_as=tracked.kept_as,
-                    lease_stays=keep_resource and tracked.stays_after_keep,
+                    lease_stays=tracked.stays_after_keep,
                 )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_reacquire_before_release(

@@ -43,32 +43,46 @@ def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
 def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
     """Release one lease. Return None on success, or the refusal."""
     lease = state.leases.rows.get(lease_id)
-    has_kept = operation.keep_resource and _has_kept(state, operation.namespace, lease_id)
     if (
         lease is None
         or lease.namespace != operation.namespace
         or (lease.session_id and views.has_session_ended(state, lease))
     ):
-        return None if has_kept else _check_release_of_ended_lease(state, lease_id, operation)
-    if has_kept:
+        return _check_release_of_ended_lease(state, lease_id, operation)
+    if operation.keep_resource:
+        return _keep(state, lease, operation)
+    if operation.moved_away:
+        _note_move(state, lease, operation)
+    _end_as_released(state, lease, operation, EndReason.RELEASED)
+    return None
+
+
+def _keep(state: State, lease: Lease, operation: ReleaseLeases) -> Refused | None:
+    """Make an active lease's resource permanent, and end the lease unless it stays. Return a refusal, or None."""
+    if _has_kept(state, lease.namespace, lease.id):
         if not operation.lease_stays:
             _end_as_released(state, lease, operation, EndReason.KEPT)
         return None
-    if operation.keep_resource and state.erasures.rows and (refusal := erasure_marks.check_lease(state, lease)):
+    if state.erasures.rows and (refusal := erasure_marks.check_lease(state, lease)):
         return refusal
     if operation.lease_stays:
         _keep_without_ending(state, lease)
         return None
-    if operation.keep_resource and not state.features.keep_while_in_use:
+    if not state.features.keep_while_in_use:
         if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
         for each in _other_leases_of_ended_sessions(state, lease):
             lease_ends.end_lease_of_ended_session(state, each)
-    if operation.moved_away and not erasure_marks.is_set_aside(state, lease):
-        transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
-    reason = EndReason.KEPT if operation.keep_resource and state.features.lease_history else EndReason.RELEASED
-    _end_as_released(state, lease, operation, reason, keep=operation.keep_resource)
+    if operation.moved_away:
+        _note_move(state, lease, operation)
+    reason = EndReason.KEPT if state.features.lease_history else EndReason.RELEASED
+    _end_as_released(state, lease, operation, reason, keep=True)
     return None
+
+
+def _note_move(state: State, lease: Lease, operation: ReleaseLeases) -> None:
+    if not erasure_marks.is_set_aside(state, lease):
+        transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
 
 
 def _has_kept(state: State, namespace: str, lease_id: str) -> bool:
@@ -85,6 +99,8 @@ def _keep_without_ending(state: State, lease: Lease) -> None:
 
 def _check_release_of_ended_lease(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
     """Return a refusal, unless the request repeats a release. It may not add `keep_resource` to that."""
+    if operation.keep_resource and _has_kept(state, operation.namespace, lease_id):
+        return None
     ended = state.ended_leases.get(lease_id)
     if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
         return _check_repeated_release(state, ended, keep=operation.keep_resource)
