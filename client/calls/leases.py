@@ -945,13 +945,15 @@ def build_acquire_item(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireIt
         holder=asked.holder,
         session_id=asked.session_id,
         labels=asked.labels,
-        renewed=asked.renewed,
-        existing=asked.existing,
         unkeep=asked.unkeep,
         generation=asked.generation,
         lost_generation=asked.lost_generation,
         ticket=asked.ticket,
     )
+    if asked.renewed:
+        item.renewed = True
+    if asked.existing:
+        item.existing = True
     if asked.drawn:
         item.drawn = True
     if asked.keeps_on_success:
@@ -977,7 +979,7 @@ def _build_item(
     if grace is not None:
         item.grace_ms = to_milliseconds(grace, "grace_ms")
     item.ttl_ms = to_milliseconds(ttl, "ttl_ms")
-    if isinstance(unkeep := fields["unkeep"], str) and unkeep:
+    if (unkeep := fields["unkeep"]) and isinstance(unkeep, str):
         if unkeep != "all":
             field_path = f"{at}.unkeep" if at else "unkeep"
             raise invalid(field_path, 'must be True, False or "all"')
