@@ -231,10 +231,12 @@ UNSTAGED = [
     # Only errors, logs and the console advise these.
     "access check grants.toml",
     "cleanup preview -n default --within 1h",
+    "erase --prefix /srv/uploads/nobody/ --reason test --dry-run",
     "member list",
     "namespace set default",
     "resource hold uploads/42 --for 1d --reason later",
     "resource import garbage.jsonl --ttl 7d",
+    "resource list --search export-9.zip",
     "scan --folder /srv/uploads --cleanup 'file:path={path}'",
     "snapshot list",
     "snapshot save copy.snapshot",
