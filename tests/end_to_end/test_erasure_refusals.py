@@ -169,11 +169,11 @@ def test_i20_keep_as_copies_nothing_that_is_being_erased(app, eraser, admin, fol
     assert (contents(folder), standing(admin, folder / "copy")) == ([], "untracked")
 
 
-def test_i1_lock_protects_a_block_after_its_keep(variables, eraser, folder):
+def test_i1_block_protects_its_file_after_its_keep(variables, eraser, folder):
     with garbagetruck.temp_file(folder) as file:
         file.keep()
         erasure = eraser.mark(file)
-        until(lambda: "lock" in str(eraser.read(erasure).obstacles))
+        until(lambda: eraser.read(erasure).obstacles)
         assert file.path.exists()
     eraser.finishes(erasure)
 

@@ -74,7 +74,10 @@ async def test_i20_wait_outlasts_an_outage_without_a_second_mark(ask, scripted):
     scripted.answer("Erase", unavailable("OUTCOME_UNKNOWN"), marked())
     scripted.answer("GetErasure", polled("WAITING"), *outage, polled("ERASED", targets=[{"target": "file:/a"}]))
     (said,) = await ask()
-    assert (said["state"], said["targets"]) == ("erased", [{"target": "file:/a", "location": "", "mention": ""}])
+    assert (said["state"], said["targets"]) == (
+        "erased",
+        [{"target": "file:/a", "location": "", "mention": "", "keptBy": ""}],
+    )
     first, retry = scripted.requests("Erase")
     assert first == retry
     assert (first.thing, first.reason) == (erasure_pb2.Thing(text="upload"), "request 7")

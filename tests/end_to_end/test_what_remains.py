@@ -93,9 +93,9 @@ async def test_i20_erase_deletes_the_versions_that_a_cleanup_left(minio, tmp_pat
         assert "`erase`" in await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
         before = await bucket.versions()
 
-        await run(cluster, "garbagetruck erase photo --reason 4711 --dry-run")
+        await run(cluster, "garbagetruck erase s3://media/tmp/photo --reason 4711 --dry-run")
         assert await bucket.versions() == before
-        await run(cluster, "garbagetruck erase photo --reason 4711 --yes")
+        await run(cluster, "garbagetruck erase s3://media/tmp/photo --reason 4711 --yes")
         await truck.erase("s3://media/tmp/untracked", reason="4711")
         assert [key for key, _ in await bucket.versions()] == ["tmp/photo2"]
         await truck.acquire("again", ttl=60, cleanup="blobs:key=tmp/untracked")
