@@ -8,7 +8,7 @@ from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Truck
-from garbagetruck.client.errors import Refused
+from garbagetruck.client.errors import GarbageTruckError
 
 NAMES_SHOWN_MAX = 20
 
@@ -27,7 +27,7 @@ def fetch_forecast(invocation: Invocation, change: Change) -> Forecast:
     """Ask the cluster what will be deleted after the change."""
 
     async def fetch(truck: Truck) -> Forecast:
-        with suppress(Refused):  # The command itself reports a refusal, and must work without a forecast.
+        with suppress(GarbageTruckError):  # The command must work without a forecast, and reports its own errors.
             return await truck.cleanups.forecast(change)
         return UNKNOWN
 

@@ -308,7 +308,7 @@ async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
     assert f"1 cleaned within 1h, 0 held back; 1 may stay, because {ASKED}" in await output_of(
         site.api, "cleanup preview"
     )
-    assert (await site.get("/resources")).text.count(ASKED) == 1
+    assert (await site.get("/resources")).text.count("if the database agrees") == 1
 
 
 async def test_the_preview_counts_the_files_that_go_in_time(site):

@@ -1,0 +1,1 @@
+"""Compares every preview and confirmation with what is then deleted."""
