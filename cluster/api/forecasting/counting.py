@@ -19,7 +19,7 @@ from garbagetruck.cluster.machine.reads import LeaseFilter, Page
 from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState
 from garbagetruck.v1 import cleanup_pb2
 
-ROWS_MAX = 50_000
+ROWS_MAX = 20_000
 """The most rows of one list that a forecast looks at. Beyond them, it says that it is incomplete."""
 LISTED_MAX = 100
 """The most resources that a forecast names."""
@@ -37,6 +37,8 @@ def check_change(change: cleanup_pb2.Change, *, all_namespaces: bool, grace_ms_m
     except errors.CallError as error:
         error.field = f"change.{error.field}"
         raise
+    if change.verdict not in cleanup_pb2.Verdict.values():
+        raise errors.invalid("change.verdict", f"is {change.verdict}, which this version does not know")
     if all_namespaces and (change.resources or change.holder or change.session_ids):
         raise errors.invalid("all_namespaces", "cannot be combined with resources, a holder or sessions; leave it out")
 

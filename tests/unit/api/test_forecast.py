@@ -8,8 +8,7 @@ from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.cluster.api.server import METHODS
 from garbagetruck.v1 import cleanup_pb2
 from tests.support.console import GRANTS, TOKENS
-from tests.unit.api.stand import closed
-from tests.unit.api.stand import stand
+from tests.unit.api.stand import closed, stand
 from tests.unit.observe.site import served
 
 

@@ -216,7 +216,8 @@ def test_commands_have_flags_of_their_kind(name: str) -> None:
     ],
 )
 def test_wrong_usage_exits_2_with_hint(arguments: list[str], reported: str) -> None:
-    result = CliRunner().invoke(app, arguments)
+    # Some confirmations first ask for a forecast, and there is no cluster.
+    result = CliRunner(env={"GARBAGETRUCK_TIMEOUT": "100ms"}).invoke(app, arguments)
     assert result.exit_code == 2
     assert reported in " ".join(result.stderr.split())
     assert result.stdout == ""
