@@ -496,7 +496,7 @@ async def test_a_search_that_outlasts_the_attempt_is_no_failure(root, leader, mo
     assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, True, True)
 
 
-# -- Listing a folder ----------------------------------------------------------------------------------------------------
+# -- Listing a folder --------------------------------------------------------------------------------------------------
 
 HERE = Traces(exists=True)
 TRASHED = Traces(trash_copies=1)
