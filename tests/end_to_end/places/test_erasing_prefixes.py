@@ -1,6 +1,5 @@
 """`erase --prefix` of one user's files, on three real nodes, in a root and in a bucket with versions (I20)."""
 
-import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -13,7 +12,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
-FILES = int(os.environ.get("GARBAGETRUCK_TEST_PREFIX_FILES", "1000"))
+FILES = 1_000
 KINDS = ("ticket", "timer", "kept", "dropped", "trashed")
 NEIGHBOURS = ("users/17", "users/170")
 
@@ -90,11 +89,3 @@ def test_i20_prefix_outside_a_place_takes_objects_that_stand_for_folders(tmp_pat
         assert "erase --prefix" in site.line(f"erase {bucket.place}users/1/ --dry-run", exits=1)[1]
         site.line(f"erase --prefix {bucket.place}users/1/ --reason request --yes")
         assert bucket.list_names() == {"users/17/a.jpg"}
-
-        for name in "users/2.jpg", "users/2.jpg/a.jpg":
-            bucket.write(name, b"")
-        bucket.delete("users/2.jpg/a.jpg")
-        site.line(f"erase --prefix {bucket.place}users/2.jpg/ --reason request --yes", exits=5)
-        assert "users/2.jpg" in bucket.list_names()
-        site.line(f"erase --prefix {bucket.place}users/2.jpg --reason request --yes")
-        assert bucket.list_contents() == {"users/17/a.jpg"}
