@@ -629,7 +629,7 @@ class SyncTruck(SyncWrapper[Truck]):
         grant with the verb `operate`.
 
         Args:
-            thing: A path, an object's URL, the name of a resource, or the `Temporary` of a block. Given the
+            thing: A path, an object's URL, a tracked resource's name, or the `Temporary` of a block. Given the
                 `erasure` of a `NotErased`, the call marks nothing, and only waits for that erasure.
             reason: Why the thing is erased, for the history. It is required, except to wait for an erasure.
             timeout: The limit for the whole call, in seconds or as a string such as "5m". The default is 30 seconds.

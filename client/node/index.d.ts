@@ -348,9 +348,9 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
   /**
-   * Delete a thing for good, whether it is leased, kept, untracked or in the trash. Pass its path, its URL or its
-   * resource's name. New leases, tickets and keeps are refused from now on, and open blocks finish first. It resolves
-   * only when no copy is left in the store or its trash. Each call erases whatever has the name then.
+   * Delete a thing for good, whether it is leased, kept, untracked or in the trash. Pass its path, its URL, or the
+   * name of a tracked resource. New leases, tickets and keeps are refused from now on, and open blocks finish first. It
+   * resolves only when no copy is left in the store or its trash. Each call erases whatever has the name then.
    *
    * After `timeoutMs` it rejects with NOT_ERASED. The erasure then stands, and the error's `erasure.obstacles` say what
    * it waits for. It also rejects with NOT_ERASED if an operator cancels the erasure, and with RESOURCE_NOT_FOUND if
