@@ -402,6 +402,7 @@ async def plan_end_leases(visit: Visit) -> Plan:
         "/holders",
         seen,
         forecast,
+        cleanups=forecast.cleanups,
         leases=leases,
         subject=holder.name,
         is_dangerous=True,
