@@ -19,8 +19,11 @@ from garbagetruck.cluster.machine.reads import LeaseFilter, Page
 from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState
 from garbagetruck.v1 import cleanup_pb2
 
-ROWS_MAX = 20_000
-"""The most rows of one list that a forecast looks at. Beyond them, it says that it is incomplete."""
+ROWS_MAX = 1_024
+"""The most rows of one list that a forecast looks at. Beyond them, it says that it is incomplete.
+
+At this size, a forecast costs a node less than 5,000 acquires do.
+"""
 LISTED_MAX = 100
 """The most resources that a forecast names."""
 
@@ -62,7 +65,13 @@ class Counting:
         for place in list_shown_places(self._call, self._prospect.namespace):
             if self._concerns_place(place):
                 self._add_place(place)
+        if self._tally.is_cut_short and self._tally.is_all_visible:
+            self._tally.unleased = self._count_unleased()
         return self._tally
+
+    def _count_unleased(self) -> int:
+        names = (each.name for each in self._machine.namespaces() if self._prospect.namespace in ("", each.name))
+        return sum(each.orphaned + each.due for each in map(self._machine.usage, names))
 
     async def _find_resources(self) -> AsyncIterator[Sequence[Resource]]:
         change = self._change

@@ -17,6 +17,8 @@ class Tally:
 
     is_all_visible: bool
     is_cut_short: bool = False
+    unleased: int = 0
+    """If the count was cut short: all that wait for their cleanup, whether they were looked at or not."""
     resources: int = 0
     """Those that can be deleted in the period."""
     rows: list[cleanup_pb2.Cleanup] = field(default_factory=list)
@@ -103,6 +105,8 @@ def _describe_what_is_left_out(tally: Tally, request: cleanup_pb2.PreviewRequest
         within = format_duration(request.within_ms)
         preview = format_inline("garbagetruck", "cleanup", "preview", *scope, "--within", within, "--all")
         yield f"There are too many resources to look at all of them here; {preview} lists every one that is due."
+    if tally.unleased:
+        yield f"Resources without a lease, any of which may go: {tally.unleased:,}."
     if not tally.is_all_visible:
         yield "Only what your grant lets you see is counted."
     if tally.protections:
