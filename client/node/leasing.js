@@ -404,7 +404,7 @@ class Leasing {
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
     const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
     const end = (each) => leave(each, each === block.lease ? moved : {});
-    const optional = [...block.leases.filter(hasKept), ...block.readings];
+    const optional = [...block.leases.filter(hasKept), ...(block.readings ?? [])]; // a copy has none
     const results = await Promise.allSettled([...held.map(end), ...optional.map(leaveOptional)]);
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;
