@@ -63,8 +63,8 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
             " deletion"
         )
         return refusal
-    if operation.is_destination and owner is not None and not found.is_part and state.features.facts_for_erasures:
-        transitions.mark_replaced(state, owner)
+    if operation.is_destination and state.features.facts_for_erasures:
+        _note_replacement(state, target)
     keeping.remember_target(state, operation.namespace, operation.name, target)
     targets.on_cleanups_registered(state, (operation.cleanup,))
     token = state.issue_fencing_token()
@@ -74,6 +74,14 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
             Ending(state.clock_ms, operation.namespace, operation.name, token, 0, *of_target, cause=Cause.KEPT)
         )
     return TargetKept(token)
+
+
+def _note_replacement(state: State, target: str) -> None:
+    """Mark the resource that has exactly this target, even if it is kept, which `find_ownership` would not tell."""
+    generation = state.targets.owner(target)
+    owner = None if generation is None else state.resources.get_by_generation(generation)
+    if owner is not None and owner.claim is None:
+        transitions.mark_replaced(state, owner)
 
 
 def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
