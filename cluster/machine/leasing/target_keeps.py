@@ -78,10 +78,8 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
 
 def _note_replacement(state: State, target: str) -> None:
     """Mark the resource that has exactly this target, even if it is kept, which `find_ownership` would not tell."""
-    generation = state.targets.owner(target)
-    owner = None if generation is None else state.resources.get_by_generation(generation)
-    if owner is not None and owner.claim is None:
-        transitions.mark_replaced(state, owner)
+    if (generation := state.targets.owner(target)) is not None:
+        transitions.mark_replaced(state, state.resources.get_by_generation(generation))
 
 
 def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
