@@ -245,7 +245,7 @@ async def test_i20_erasure_of_an_upload_waits_for_its_job_and_no_grace(world):
         await erasing
 
     async def is_marked():
-        return (await world.truck.resources.get("uploads/1")).erasure is not None
+        return bool((await world.truck.resources.get("uploads/1")).erasure)
 
     truck = SimpleNamespace(acquire=world.truck.acquire, renew=world.truck.renew, release=erase_and_release)
     await documented("upload")(truck, world.database, write, 1, grace="1h")

@@ -27,7 +27,8 @@ CREATE TRIGGER confirm AFTER DELETE ON parts FOR EACH ROW EXECUTE FUNCTION confi
 UPLOAD = {
     "parameters": {"id": "text"},
     "target": "uploads/:id",
-    "keep_if": "SELECT 'it is confirmed' FROM uploads WHERE id = :id AND state = 'kept'",
+    "keep_if": "SELECT 'it is confirmed' FROM uploads WHERE id = :id"
+    " AND CASE state WHEN 'broken' THEN CAST(state AS boolean) ELSE state = 'kept' END",
     "observe": "SELECT id FROM uploads WHERE id = :id",
     "steps": [
         {
@@ -108,21 +109,17 @@ def test_i20_row_that_keep_if_finds_refuses_an_erasure(site):
             site.truck.erase(thing, reason="request 7")
     assert "it is confirmed" in "".join(site.line("erase --dry-run", str(path), exits=5))
     with site.truck.use(path):
-        assert site.explain(path).resource.erasure is None
+        assert not site.explain(path).resource.erasure
     site.run("UPDATE uploads SET state = 'pending' WHERE id = $1", path.name)
     site.erase(path)
     assert not site.run("SELECT FROM uploads WHERE id = $1", path.name)
 
 
 def test_i20_keep_if_that_cannot_be_asked_refuses_an_erasure(site):
-    path = site.add_upload("pending")
-    site.run("ALTER TABLE uploads RENAME TO away")
-    try:
-        with pytest.raises(garbagetruck.Unavailable, match="nothing was marked"):
-            site.truck.erase(path, reason="request 7", timeout=2)
-    finally:
-        site.run("ALTER TABLE away RENAME TO uploads")
-    assert site.explain(path).resource.erasure is None
+    path = site.add_upload("broken")
+    with pytest.raises(garbagetruck.Unavailable, match="nothing was marked"):
+        site.truck.erase(path, reason="request 7", timeout=2)
+    assert not site.explain(path).resource.erasure
 
 
 def test_i20_row_that_comes_after_the_mark_delays_an_erasure_and_keeps_nothing(site):
