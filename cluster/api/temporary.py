@@ -611,11 +611,9 @@ def _require_file_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) 
 async def _look_up_file_for_caller(call: Call, place: temporary_pb2.Place, ticket: str = "") -> _Thing:
     """Do what `_look_up_file_at_place` does, but leave out the resources that must not stand in the caller's way.
 
-    Those are the resource of a block that has kept the file, and some in a place whose files rows hold: see `readers`.
+    Those exist only in a place whose files rows hold: see `readers`.
     """
     thing = _look_up_file_at_place(call, place)
-    if thing.ownership.owner is not None and call.node.machine.has_only_keepers(thing.ownership.owner):
-        return _as_permanent_file(thing)
     if thing.cleanup is None or not call.node.references.list_places() or marked_things.is_marked(thing.ownership):
         return thing
     file = row_files.find_by_location(call, places.full_path_or_url(thing.place))

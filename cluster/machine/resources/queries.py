@@ -52,12 +52,6 @@ class ResourceQueries(StateReader):
         """Return True if the resource's cleanups must wait, because other resources protect one of its targets."""
         return protections.has_guests(self._state, resource)
 
-    def has_only_keepers(self, resource: Resource) -> bool:
-        """Return True if the resource is kept, and is tracked only because the leases that kept it have stayed."""
-        state = self._state
-        is_kept = resource.key in state.kept.rows and not resource.holds
-        return is_kept and bool(resource.leases) and all(each in state.lease_keeps for each in resource.leases)
-
     def is_held(self, target: str) -> bool:
         """Return True if a hold protects this target, whether it is on the target's owner or on a guest."""
         return bool(protections.list_holding(self._state, target))
