@@ -54,7 +54,7 @@ class Offer(NamedTuple):
 
 OFFERS = {
     "retry": Offer("Retry", "Tries the deletion again, with a full set of attempts.", is_dangerous=False),
-    "keep-for": Offer("Keep for", "Postpones the deletion by this time plus the grace.", is_dangerous=False),
+    "keep-for": Offer("Keep for", "Forbids the deletion for this time.", is_dangerous=False),
     "hold": Offer("Hold", "Forbids the deletion until somebody removes the hold.", is_dangerous=False),
     "now": Offer("Clean up now", "Skips the grace and the trash, so the deletion cannot be undone."),
     "finish": Offer("Finish by hand", "Records that you have deleted the target yourself. This is not verified."),
@@ -137,10 +137,9 @@ async def plan_pause(visit: Visit) -> Plan:
     """Build the plan for pausing cleanups in one namespace, or in the whole cluster."""
     where, fields = _get_selected_scope(visit)
     namespaces = await visit.fetch_namespaces()
-    waiting = sum(sum_usage_by_namespace(namespaces, "orphaned", "due").values())
     claimed = sum(sum_usage_by_namespace(namespaces, "claimed").values())
     effects = (
-        f"No cleanup begins in {where} until the pause is ended. This holds back {counted(waiting, 'cleanup')} now.",
+        f"No cleanup begins in {where} until the pause is ended.",
         f"Cleanups that have begun ({claimed:,}) still finish. Leases are taken, renewed and expire as usual.",
     )
     run = _make_api_call_runner(visit, f"Cleanups are paused in {where}", "CleanupService.Pause", **fields)
@@ -306,8 +305,9 @@ async def plan_timed_hold(visit: Visit) -> Plan:
         await visit.call("ResourceService.Hold", **fields, **options)
         return Result(f"The resource is held {until}")
 
+    then = "the erasure then goes on" if found.erasure else f"the grace of {format_remaining(found.grace_ms)} follows"
     effects = (
-        f"Postpones the deletion {until}; the grace of {format_remaining(found.grace_ms)} follows.",
+        f"Postpones the deletion {until}; {then}.",
         "This places a hold that expires. A lease or another hold that lasts longer still protects the resource.",
     )
     return Plan(f"Keep for {visit.get('duration').strip()}", effects, run_action, back, subject=found.name)

@@ -71,6 +71,7 @@ def get_template_environment() -> jinja2.Environment:
     environment.filters.update(ended_as=_name_history_outcome, reason=_format_history_reason)
     as_markup = environment.filters["safe"]
     environment.filters["sentence"] = lambda text: as_markup(_format_message_as_html(text))
+    environment.filters["remedy"] = lambda text: as_markup(_format_remedy_as_html(text))
     environment.filters["marked"] = lambda text, searched: as_markup(_highlight_match_as_html(text, searched))
     return environment
 
@@ -111,6 +112,11 @@ def _escape_html(text: str) -> str:
 def _format_message_as_html(text: str) -> str:
     """Convert a message to HTML in which all its spaces show, so that a command in it can be copied."""
     return f'<span class="sentence">{_escape_html(text)}</span>' if "  " in text else _escape_html(text)
+
+
+def _format_remedy_as_html(text: str) -> str:
+    """Convert the remedy of a reason to wait to HTML. It has no text of users, so its backticks enclose commands."""
+    return re.sub("`(.*?)`", r"<code>\1</code>", _escape_html(text))
 
 
 def _highlight_match_as_html(text: str, searched: str) -> str:

@@ -96,7 +96,7 @@ async def test_first_page_says_nothing_twice(site):
     shown = Page(page, page.body.partition("<main")[2].partition('class="tiles"')[0]).text
     sentences = [each.strip() for each in re.split(r"[.:] ", shown)]
     assert (shown.count(headline(page)[1]), shown.count("needs attention") <= 1) == (1, True)
-    assert sentences.count("Ask whoever paused the cleanups, and then run `cleanup resume`") == 1
+    assert sentences.count("Ask whoever paused the cleanups, and then run cleanup resume") == 1
     assert "only a full disk purges a trash" in shown
 
 

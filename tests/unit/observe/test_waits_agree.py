@@ -146,8 +146,9 @@ async def test_i13_every_surface_has_the_row_and_the_time(site, case):
         assert not end.at_ms or f"in {format_remaining(end.in_ms)}" in text, surface
     for surface in "explain", "page":
         # A rule may word the remedy for its case, but it advises the same commands.
-        commands = re.findall("`.*?`", wait.row.remedy)
-        assert wait.row.remedy in said[surface] or (commands and all(each in said[surface] for each in commands))
+        commands = re.findall("`(.*?)`", wait.row.remedy)
+        has_commands = commands and all(each in said[surface] for each in commands)
+        assert has_commands or plain(wait.row.remedy) in plain(said[surface])
     if end.at_ms:
         assert format_unix_ms_as_local_time(end.at_wall_ms) in said["explain"]
         assert format_timestamp(end.at_wall_ms) in said["page"]
@@ -157,6 +158,11 @@ async def test_i13_every_surface_has_the_row_and_the_time(site, case):
         await check_notice(site, wait, notice)
 
 
+def plain(text):
+    """The console shows a command as code, where a terminal has backticks."""
+    return re.sub(r"[`\s]", "", text)
+
+
 async def check_notice(site, wait, notice):
     assert Severity(notice["severity"]).rank <= wait.row.severity.rank
     (line,) = re.findall(f"(?m)^  {wait.row.title}.*", await output_of(site.api, "status"))
@@ -164,7 +170,7 @@ async def check_notice(site, wait, notice):
     assert (f"[{notice['severity']}]" in line) == (notice["severity"] != Severity.INFO)
     overview = (await site.get("/")).text
     assert f"{notice['severity']} {wait.row.title.capitalize()}: {notice['description']}" in overview
-    assert line.partition(": ")[2] in overview
+    assert plain(line.partition(": ")[2]) in plain(overview)
     if notice["go_on"]:
         assert f"`{' '.join(notice['go_on'].split()[1:3])}" in wait.row.remedy
 
