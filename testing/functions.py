@@ -47,7 +47,8 @@ class Calls:
             if self.error is None:
                 result = self._call(function, task)
                 if task.answer is None and results.needs_second_call(result):
-                    result = results.combine(result, self._call(function, replace(task, sizes=[])))
+                    again = replace(task, sizes=[])
+                    result = tasks.combine_calls(result, again, self._call(function, again))
                 is_removed_value = isinstance(result, str | bytes | dict)  # as `rows.pop(key)` returns it
                 return tasks.build_clean_answer(task, None if is_removed_value else result)
         except BaseException as error:  # noqa: BLE001 - `advance` raises it

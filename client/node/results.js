@@ -34,7 +34,7 @@ function needsSecondCall(result) {
  * @param {unknown} second
  */
 function combine(first, second) {
-  return [second].flat().every((each) => each === 0 || each === 0n) ? true : first;
+  return [second].flat().every((each) => each === 0 || each === 0n || each === false) ? true : first;
 }
 
 /**
@@ -43,7 +43,8 @@ function combine(first, second) {
  * @returns {boolean}
  */
 function hasDeleted(result) {
-  if (result === undefined || result === null) return true;
+  if (result === undefined) return true;
+  if (result === null) throw noSuccess("null, as the status of a process that was killed or not found is");
   if (typeof result === "boolean") return result;
   if (isNumber(result)) return readNumber(Number(result));
   if (Array.isArray(result)) return result.map(unwrapSettled).map(hasDeleted).includes(true);

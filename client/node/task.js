@@ -133,7 +133,9 @@ async function answerOf(call, read, sent, deadline, signal, sizes) {
   try {
     let result = await resultOf(call, task);
     if (read === cleaned && !recorded && task.mayProceed() && needsSecondCall(result)) {
-      result = combine(result, await resultOf(call, new Task(sent, deadline, signal, () => {}, [])));
+      let again;
+      const second = await resultOf(call, new Task(sent, deadline, signal, (each) => (again = each), []));
+      result = combine(result, again ? again.outcome !== "TASK_OUTCOME_ALREADY_GONE" : second);
     }
     if (isGeneratorObject(result)) {
       throw new TypeError("the function returned a generator, whose body has not run; use return in place of yield");

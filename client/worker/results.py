@@ -33,7 +33,8 @@ def needs_second_call(result: object) -> bool:
 def combine(first: object, second: object) -> object:
     """Return the result of both calls. `first` is shown to be a count if the second call has found nothing."""
     numbers = _list_numbers(second)
-    return True if numbers is not None and not any(numbers) else first
+    has_found_nothing = second is False or (numbers is not None and not any(numbers))
+    return True if has_found_nothing else first
 
 
 def _list_numbers(result: object) -> list[int] | None:

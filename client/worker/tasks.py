@@ -349,8 +349,16 @@ async def _call_and_confirm_count(function: Function, threads: Threads, task: Ta
     if task.answer is not None or not results.needs_second_call(result):
         return result
     with suppress(_TooLate):  # The first call has begun, so the task must not be answered as not started.
-        return results.combine(result, await _call_function(function, threads, replace(task, sizes=[])))
+        again = replace(task, sizes=[])
+        return combine_calls(result, again, await _call_function(function, threads, again))
     return result
+
+
+def combine_calls(first: object, again: Task, second: object) -> object:
+    """Return the result of a function that was called a second time, with the task `again`."""
+    if again.answer is None:
+        return results.combine(first, second)
+    return True if again.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE else first
 
 
 async def _await_answer(

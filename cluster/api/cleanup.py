@@ -352,7 +352,7 @@ async def _forecast(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_
     view = await call.read_for_expensive_query(request.consistency)
     until_ms = view.clock_ms + request.within_ms
     prospect = Prospect(view=view, missing=missing, change=request.change, namespace=namespace, until_ms=until_ms)
-    tally = await Counting(call, prospect).count(lambda each: _build_preview_row(call, view, missing, each, until_ms))
+    tally = await Counting(call, prospect, lambda each: _build_preview_row(call, view, missing, each, until_ms)).count()
     return cleanup_pb2.PreviewResponse(
         cleanups=tally.rows, places=tally.places, forecast=build_forecast(tally, request)
     )

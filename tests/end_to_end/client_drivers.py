@@ -54,6 +54,8 @@ def functions(finished, *, earlier):
         "deleted": lambda task: None,
         "one": lambda task: asyncio.sleep(0, True),
         "count": lambda task: 0 if earlier else 3,
+        "count_then_gone": lambda task: task.already_gone() if earlier else 1,
+        "killed": lambda task: subprocess.call(["sh", "-c", "kill -9 $$"]),
         "zero": lambda task: asyncio.sleep(0, 0),
         "false": lambda task: False,
         "gone": lambda task: task.already_gone(),

@@ -946,13 +946,13 @@ async def test_i13_function_failure_is_not_a_deletion(janitor, closed):
     reasons |= dict.fromkeys(("generator", "response", "process", "parts"), "the function returned a")
     reasons |= dict.fromkeys(("row", "text"), "the function returned a value of the type")
     reasons |= {"code": "returned 1, which may be an exit code", "accepted_response": "the status 202"}
-    reasons |= {"within_kept": "it lies in ''"}
+    reasons |= {"within_kept": "it lies in ''", "killed": "the function returned (null|-9)"}
     made = orphans(closed.operator, janitor.handler("failing"), *reasons)
     await janitor("work", janitor.handler("failing"), name="janitor-7")
     for reason, end in zip(reasons.values(), await ends_of(closed.operator, made), strict=True):
         assert re.search(f"janitor-7.*{reason}", end)
-    succeeding = orphans(closed.operator, janitor.handler("failing"), "successes", "count")
-    assert await ends_of(closed.operator, succeeding) == ["deleted"] * 2
+    succeeding = orphans(closed.operator, janitor.handler("failing"), "successes", "count", "count_then_gone")
+    assert await ends_of(closed.operator, succeeding) == ["deleted"] * 3
 
 
 @pytest.mark.long

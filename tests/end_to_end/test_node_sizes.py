@@ -19,7 +19,7 @@ const { run } = require("./task");
 """
 BAD = ("-1", "1.5", "true", "'7'", "undefined", "2 ** 53 - 1", "10n ** 30n", "Symbol()")
 ANSWERS = {
-    "return 4096": ("DONE", None),
+    "return true": ("DONE", None),
     "task.removed(0)": ("DONE", 0),
     "task.removed(7); task.removed(2n ** 40n)": ("DONE", 2**40 + 7),
     "task.removed(7); task.goesOn()": ("GOES_ON", 7),

@@ -325,7 +325,7 @@ def erasures(operator):
 
     (link := operator.site.root / "link").symlink_to("spared")
     start("link")
-    dead_letter = operator.until_told("attempts are used up", "garbagetruck resource explain link")
+    dead_letter = operator.until_told("its cleanup has failed", "garbagetruck resource explain link")
     assert "cleanup retry" not in dead_letter
     link.unlink()
     link.touch()

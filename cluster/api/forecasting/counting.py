@@ -10,13 +10,13 @@ from itertools import batched
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
-from garbagetruck.cluster.api.forecasting.fates import Course, Prospect
+from garbagetruck.cluster.api.forecasting.fates import Course, Fate, Prospect
 from garbagetruck.cluster.api.forecasting.wording import Tally
 from garbagetruck.cluster.api.parsing import build_validator
 from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.references.preview import list_shown_places, preview_place
 from garbagetruck.cluster.machine.reads import LeaseFilter, Page
-from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState, Revival
 from garbagetruck.v1 import cleanup_pb2
 
 ROWS_MAX = 1_024
@@ -49,22 +49,27 @@ def check_change(change: cleanup_pb2.Change, *, all_namespaces: bool, grace_ms_m
 class Counting:
     """Counts for one call. Other calls run between its slices, so each resource is judged as it is in its turn."""
 
-    def __init__(self, call: Call, prospect: Prospect) -> None:
+    def __init__(self, call: Call, prospect: Prospect, build_row: Callable[[Resource], cleanup_pb2.Cleanup]) -> None:
         self._call = call
+        self._build_row = build_row
         self._prospect = prospect
         self._change = prospect.change
         self._machine = prospect.view.machine
         self._seen: set[ResourceKey] = set()
+        self._handlers: set[str] = set()
+        """The handlers of the resources that can be deleted."""
         self._tally = Tally(is_all_visible=bool(self._change.resources) or call.rights.may_see(prospect.namespace))
 
-    async def count(self, build_row: Callable[[Resource], cleanup_pb2.Cleanup]) -> Tally:
+    async def count(self) -> Tally:
         async for resources in self._find_resources():
-            for each in resources:
-                if self._add_resource(each) and len(self._tally.rows) < LISTED_MAX:
-                    self._tally.rows.append(build_row(each))
+            for each in filter(self._concerns_resource, resources):
+                self._add_resource(each, self._prospect)
         for place in list_shown_places(self._call, self._prospect.namespace):
             if self._concerns_place(place):
                 self._add_place(place)
+        async for resources in self._find_revived():
+            for each in resources:
+                self._add_resource(each, self._prospect.for_bystanders())
         if self._tally.is_cut_short and self._tally.is_all_visible:
             self._tally.unleased = self._count_unleased()
         return self._tally
@@ -94,6 +99,22 @@ class Counting:
             async for resources in self._read_list(find):
                 yield resources
 
+    async def _find_revived(self) -> AsyncIterator[Sequence[Resource]]:
+        """Yield the dead letters, of any namespace, that are retried once one of the deletions has succeeded."""
+
+        def is_revived(resource: Resource) -> bool:
+            # A place does not say which handler deletes its files.
+            is_mended = self._tally.files > 0 or resource.cleanups_left[0].handler in self._handlers
+            return is_mended and resource.revival is Revival.AWAITED
+
+        if not (self._handlers or self._tally.files):
+            return
+        find = partial(self._machine.cleanups, None, (ResourceState.DEAD_LETTER,), matches=is_revived)
+        async for resources in self._read_list(find):
+            visible = [each for each in resources if self._call.rights.may_see(each.namespace, each.name)]
+            self._tally.is_all_visible &= len(visible) == len(resources)
+            yield visible
+
     async def _read_list[T](self, find: Callable[[int, int], Page[T]]) -> AsyncIterator[Sequence[T]]:
         after = 0
         for _ in range(0, ROWS_MAX, ITEMS_PER_SLICE):
@@ -109,32 +130,35 @@ class Counting:
         found = (self._machine.resource(self._prospect.namespace, each) for each in names)
         return [each for each in found if isinstance(each, Resource)]
 
-    def _add_resource(self, resource: Resource) -> bool:
-        """Count the resource, and return True if it is among the deletions."""
-        if resource.key in self._seen or not self._concerns_resource(resource):
-            return False
+    def _add_resource(self, resource: Resource, prospect: Prospect) -> None:
+        if resource.key in self._seen:
+            return
         tally = self._tally
-        fate = self._prospect.find_fate(resource)
+        fate = prospect.find_fate(resource)
         if fate.course is Course.IN_USE:
             tally.in_use += 1
-            return False
+            return
         self._seen.add(resource.key)
         if fate.course is Course.NEVER_CLEANED:
             tally.protections += resource.only_protects and self._ends_protection
-            return False
-        if fate.course is Course.GOES_LATER:
+        elif fate.course is Course.GOES_LATER:
             tally.later += 1
-            return False
-        if fate.course is Course.HELD_BACK:
+        elif fate.course is Course.HELD_BACK:
             tally.held_back[str(fate.wait)] += 1
-            return False
+        else:
+            self._add_deletion(resource, fate)
+
+    def _add_deletion(self, resource: Resource, fate: Fate) -> None:
+        tally = self._tally
+        self._handlers.update(each.handler for each in resource.cleanups_left)
+        if len(tally.rows) < LISTED_MAX:
+            tally.rows.append(self._build_row(resource))
         tally.resources += 1
         tally.erased += bool(resource.erasure_id)
         if fate.course is Course.MAY_GO:
             tally.waiting[str(fate.wait)] += 1
         if question := find_question(self._call.node.cleanups, self._call.node.references, resource):
             tally.asked[question.whom] += 1
-        return True
 
     @property
     def _ends_protection(self) -> bool:

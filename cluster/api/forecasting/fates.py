@@ -1,7 +1,7 @@
 """Decides what becomes of one resource after an operator's change. In doubt, the resource counts as deleted."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -60,6 +60,13 @@ class Prospect:
         if self.stays_paused(resource.namespace):
             fates.append(Fate(Course.HELD_BACK, Wait.PAUSED))
         return max(fates, key=lambda each: each.course.value, default=Fate(Course.GOES))
+
+    def for_bystanders(self) -> Prospect:
+        """Return the prospect of the resources that the operator has not chosen, and has given no verdict on."""
+        change = cleanup_pb2.Change()
+        change.CopyFrom(self.change)
+        change.ClearField("verdict")
+        return replace(self, change=change)
 
     def stays_paused(self, namespace: str) -> bool:
         """A restore always pauses the cluster, so the end of its wait is judged as if that pause had ended."""

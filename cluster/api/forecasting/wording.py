@@ -59,6 +59,7 @@ def build_forecast(tally: Tally, request: cleanup_pb2.PreviewRequest) -> cleanup
     ]
     return cleanup_pb2.Forecast(
         deletions=tally.resources + tally.files,
+        unleased=tally.unleased,
         sentences=sentences,
         resources=[_name(each, request) for each in tally.rows],
         files=[path for each in tally.running_places for path in each.examples],
@@ -66,7 +67,8 @@ def build_forecast(tally: Tally, request: cleanup_pb2.PreviewRequest) -> cleanup
 
 
 def _name(row: cleanup_pb2.Cleanup, request: cleanup_pb2.PreviewRequest) -> str:
-    return f"{row.resource} (in {row.namespace})" if request.all_namespaces else row.resource
+    is_elsewhere = request.all_namespaces or row.namespace != (request.namespace or "default")
+    return f"{row.resource} (in {row.namespace})" if is_elsewhere else row.resource
 
 
 def _describe_total(tally: Tally, period: str) -> str:

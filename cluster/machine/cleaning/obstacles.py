@@ -274,7 +274,7 @@ def _build_dead_letter_obstacle(resource: Resource) -> Obstacle:
     """Return the obstacle that describes a dead letter."""
     awaits_handler = resource.revival is Revival.AWAITED
     next_step = "it is tried once more when its handler works" if awaits_handler else "an operator has to decide"
-    why = f"its attempts are used up, and {next_step}: {resource.last_error}"
+    why = f"its cleanup has failed, and {next_step}: {resource.last_error}"
     return Obstacle(Wait.DEAD_LETTER, why, advice=list_dead_letter_advice(resource))
 
 

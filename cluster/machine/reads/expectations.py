@@ -39,8 +39,10 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
         relevant.append(expected_end_from_leases(state, resource))
     elif resources.is_erasure_delayed(state, resource):
         relevant += [each for each in found if each.kind is Wait.LEASE]
-    # Ignore an unavailable handler if there are other obstacles, because it may recover before they end.
-    relevant = [each for each in relevant if each.kind.row.ended_by is not EndedBy.HANDLER] or relevant
+    # Ignore an unavailable handler if it may recover before another obstacle ends. A backoff is too short for that.
+    others = [each for each in relevant if each.kind.row.ended_by is not EndedBy.HANDLER]
+    if any(each.kind is not Wait.BACKOFF for each in others):
+        relevant = others
     if open_ended := next((each for each in relevant if not each.ends_ms), None):
         return Obstacle(open_ended.kind, open_ended.description, advice=open_ended.advice)
     if not relevant and _was_locked_at_last_check(state, resource):

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
+import xxhash
+
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.forecasts import PERIOD_MS
 from garbagetruck.base.plurals import counted
@@ -56,7 +58,7 @@ OFFERS = {
     "retry": Offer("Retry", "Tries the deletion again, with a full set of attempts.", is_dangerous=False),
     "keep-for": Offer("Keep for", "Forbids the deletion for this time.", is_dangerous=False),
     "hold": Offer("Hold", "Forbids the deletion until somebody removes the hold.", is_dangerous=False),
-    "now": Offer("Clean up now", "Skips the grace and the trash, so the deletion cannot be undone."),
+    "now": Offer("Clean up now", "Skips the grace and, outside a place, the trash, so that there is no undo."),
     "finish": Offer("Finish by hand", "Records that you have deleted the target yourself. This is not verified."),
     "give-up": Offer("Give up", "Cancels the cleanup and forgets the resource. Anything not yet deleted stays."),
     "forget": Offer("Forget", "Stops tracking the resource, and deletes nothing."),
@@ -81,6 +83,25 @@ class Forecast:
     """The first resources among the deletions."""
     files: Sequence[str] = ()
     """A few of the files without rows among them."""
+    unleased: int = 0
+    """If there were too many resources to look at: how many have no lease."""
+
+    def summarize(self) -> str:
+        """Return the numbers and the hashes of the names, which a form carries to the confirmation."""
+        return " ".join((str(self.deletions), str(self.unleased), *sorted(self._hash_names())))
+
+    def exceeds(self, summary: str) -> bool:
+        """Return True if this has a higher number than the forecast with that summary, or another name."""
+        try:
+            deletions, unleased, *hashes = summary.split()
+            has_grown = self.deletions > int(deletions) or self.unleased > int(unleased)
+        except ValueError:
+            return self.deletions > 0
+        return has_grown or not self._hash_names() <= set(hashes)
+
+    def _hash_names(self) -> set[str]:
+        names = (*(f"{each.namespace} {each.resource}" for each in self.cleanups), *self.files)
+        return {xxhash.xxh32_hexdigest(each.encode()) for each in names}
 
 
 type Run = Callable[[], Awaitable[Result]]
@@ -98,7 +119,7 @@ class Plan:
     seen: str = ""
     """Describes the state that the plan is based on. If it changes before the confirmation, nothing runs."""
     forecast: Forecast = Forecast()
-    """If more would be deleted by the time of the confirmation, nothing runs."""
+    """If anything more would be deleted by the time of the confirmation, nothing runs."""
     cleanups: Sequence[Any] = ()
     leases: Sequence[Any] = ()
     subject: str = ""
@@ -122,7 +143,8 @@ async def _fetch_forecast(visit: Visit, namespace: str, **change: Any) -> Foreca
     answer = await visit.call(
         "CleanupService.Preview", namespace=namespace, all_namespaces=not namespace, within_ms=PERIOD_MS, change=change
     )
-    return Forecast(answer.forecast.deletions, answer.forecast.sentences, answer.cleanups, answer.forecast.files)
+    found = answer.forecast
+    return Forecast(found.deletions, found.sentences, answer.cleanups, found.files, found.unleased)
 
 
 def _get_selected_scope(visit: Visit) -> tuple[str, dict[str, Any]]:
@@ -245,9 +267,9 @@ async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> 
         )
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of the selected cleanups changed in the meantime, and will be skipped.")
-    return Plan(
-        title, effects, run_action, "/cleanups", forecast=forecast, cleanups=unchanged, is_dangerous=is_dangerous
-    )
+    concerned = {(each.namespace, each.resource): each for each in (*forecast.cleanups, *unchanged)}
+    shown = list(concerned.values())  # A deletion that succeeds retries other dead letters of its handler.
+    return Plan(title, effects, run_action, "/cleanups", forecast=forecast, cleanups=shown, is_dangerous=is_dangerous)
 
 
 async def _fetch_forecast_of_verdict(visit: Visit, verdict: int, cleanups: Sequence[Any]) -> Forecast:
@@ -255,12 +277,14 @@ async def _fetch_forecast_of_verdict(visit: Visit, verdict: int, cleanups: Seque
     namespaces = sorted({each.namespace for each in cleanups})
     deletions = 0
     sentences: list[str] = []
+    going: list[Any] = []
     for namespace in namespaces:
         names = [each.resource for each in cleanups if each.namespace == namespace]
         part = await _fetch_forecast(visit, namespace, verdict=verdict, resources=names)
         deletions += part.deletions
+        going += part.cleanups
         sentences += [f"In namespace {namespace}: {' '.join(part.sentences)}"] if namespaces[1:] else part.sentences
-    return Forecast(deletions, sentences)
+    return Forecast(deletions, sentences, going)
 
 
 async def _fetch_selected_resource(visit: Visit) -> tuple[Any, dict[str, str], str, str]:

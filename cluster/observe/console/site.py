@@ -85,7 +85,7 @@ OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """Matches a URL path on this site. A redirect after a login must match it, so that it cannot lead to another site."""
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 LOGGED_FIELDS = ("ns", "name", "holder", "handler", "member", "duration")
-FORM_FIELDS = ("reason", "seen", "deletions", "allow_more", "request_id")
+FORM_FIELDS = ("reason", "seen", "forecast", "allow_more", "request_id")
 """The fields that an action's confirmation form sets itself.
 
 Values for them in a link's URL are dropped, so that a link cannot prefill them.
@@ -235,7 +235,7 @@ class Console:
         hidden = [each for each in visit.fields if each[0] not in (*FORM_FIELDS, "action")]
         hidden += [
             ("seen", plan.seen),
-            ("deletions", str(plan.forecast.deletions)),
+            ("forecast", plan.forecast.summarize()),
             ("request_id", secrets.token_hex(16)),
         ]
         return self._render_page(
@@ -381,11 +381,7 @@ def _is_same_origin(request: web.Request) -> bool:
 
 def _deletes_more_than_shown(plan: Plan, visit: Visit) -> bool:
     """In a busy cluster the number never stops growing, so the operator can allow that after the first refusal."""
-    try:
-        shown = int(visit.get("deletions") or 0)
-    except ValueError:
-        shown = 0
-    return plan.forecast.deletions > shown and not visit.get("allow_more")
+    return plan.forecast.exceeds(visit.get("forecast")) and not visit.get("allow_more")
 
 
 def _get_read_only_reason(request: web.Request, visit: Visit) -> str:

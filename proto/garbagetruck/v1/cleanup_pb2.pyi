@@ -1208,8 +1208,11 @@ class Forecast(_message.Message):
     SENTENCES_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
+    UNLEASED_FIELD_NUMBER: _builtins.int
     deletions: _builtins.int
     """The most resources and files that are deleted, apart from what `sentences` leave out."""
+    unleased: _builtins.int
+    """If there were too many resources to look at: how many have no lease. Any of them may go."""
     @_builtins.property
     def sentences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The forecast for people. The first sentence has the total."""
@@ -1229,10 +1232,11 @@ class Forecast(_message.Message):
         sentences: _abc.Iterable[_builtins.str] | None = ...,
         resources: _abc.Iterable[_builtins.str] | None = ...,
         files: _abc.Iterable[_builtins.str] | None = ...,
+        unleased: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "files", b"files", "resources", b"resources", "sentences", b"sentences"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "files", b"files", "resources", b"resources", "sentences", b"sentences", "unleased", b"unleased"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

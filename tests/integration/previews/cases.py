@@ -109,6 +109,17 @@ async def retry(world):
     return Staged({name}, "--all", await world.select(name, held))
 
 
+@case(action="retry")
+async def retry_that_revives_others(world):
+    """The success of one retries the handler's other dead letters, whose attempts an outage has used up."""
+    await world.run("namespace set --attempts-max 1")
+    world.is_backend_up = False
+    names = [await world.orphan("failing", "backend") for _ in range(3)]
+    await world.advance("11m")
+    world.is_backend_up = True
+    return Staged(set(names), query=await world.select(names[0]))
+
+
 @case("cleanup now", "now")
 async def now_for_many(world):
     dead = await world.dead_letter()

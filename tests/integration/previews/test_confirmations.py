@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.machine.records import Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.observe.console.actions import ACTIONS
+from garbagetruck.cluster.observe.console.actions import ACTIONS, Forecast
 from garbagetruck.cluster.open_streams import Sighting
 from tests.end_to_end.places.media import Folder, open_bucket
 from tests.integration.previews.cases import CASES, stage_pause
@@ -129,6 +129,22 @@ async def test_console_refuses_to_delete_more_than_it_has_shown(world):
     assert not shown.inputs("checkbox")
     assert (await world.console.post("/do/resume", form)).status == 200
     assert await list_deletions(world) == {first, second}
+
+
+async def test_console_refuses_to_delete_another_file_than_it_has_shown(world):
+    await world.run("cleanup pause")
+    rescued = await world.orphan("orphan")
+    shown = await world.console.get("/do/resume?ns=default")
+    await world.truck.acquire(rescued, ttl="7d")
+    await world.orphan("orphan")
+    refused = await world.console.confirm(shown)
+    assert (refused.status, Promise(refused.text).total) == (409, Promise(shown.text).total)
+
+
+def test_console_notices_growth_beyond_what_a_forecast_looks_at():
+    shown = Forecast(deletions=1_024, unleased=1_050).summarize()
+    assert Forecast(deletions=1_024, unleased=1_650).exceeds(shown)
+    assert not Forecast(deletions=1_024, unleased=1_049).exceeds(shown)
 
 
 async def test_purge_deletes_what_it_has_shown(world):
