@@ -16,10 +16,11 @@ from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.erasing import Sighting, TraceListing
 from garbagetruck.cluster.handlers.file import FileOptions
+from garbagetruck.cluster.handlers.file.empty_folders import FOLDER_HAS_FILES
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, read_options
-from garbagetruck.survey.places.interface import PlaceStore, is_internal_file
+from garbagetruck.survey.places.interface import PlaceStore
 from garbagetruck.testing.stores import PlainFolder, observe_file
 
 
@@ -99,7 +100,16 @@ class PlainFiles(Handler):
             return CleanupResult.already_gone()
         if path.parent.resolve() != path.parent:
             raise OSError(f"{path} lies behind a symbolic link; name its real path")
+        if refusal := refuse_folder_with_files(path, call):
+            return refusal
         return CleanupResult.done(removed_bytes=delete_file_or_folder(path, directories=self._options.directories))
+
+
+def refuse_folder_with_files(path: Path, call: CleanupCall) -> CleanupResult | None:
+    """Return the failure of a call that may remove only an empty folder, if the folder has files."""
+    if call.only_if_empty and any(files for _, _, files in path.walk()):
+        return CleanupResult.failed(FOLDER_HAS_FILES, retryable=False, of_target=True, untouched=True)
+    return None
 
 
 def find_traces_at(path: Path) -> Traces:
@@ -120,9 +130,7 @@ def list_files_below(folder: Path) -> Iterator[Sighting]:
         raise ObservationError(f"{folder} is a symbolic link or leads through one; name its real path", of_target=True)
     for parent, _, names in folder.walk(on_error=refuse):
         for name in names:
-            path = (parent / name).relative_to(folder).as_posix()
-            if not is_internal_file(path):
-                yield path, find_traces_at(parent / name)
+            yield (parent / name).relative_to(folder).as_posix(), find_traces_at(parent / name)
 
 
 def delete_file_or_folder(path: Path, *, directories: bool) -> int:

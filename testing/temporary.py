@@ -18,7 +18,7 @@ from garbagetruck.cluster.handlers.erasing import TraceListing
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.references import PlaceCall
 from garbagetruck.survey.places.interface import PlaceStore
-from garbagetruck.testing.files import delete_file_or_folder, find_traces_at, list_files_below
+from garbagetruck.testing.files import delete_file_or_folder, find_traces_at, list_files_below, refuse_folder_with_files
 from garbagetruck.testing.handlers import StoreStub
 from garbagetruck.testing.stores import PlainFolder, observe_file
 
@@ -89,6 +89,8 @@ class Folders(StoreStub):
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         root = self._find_containing_root(call.parameters)
+        if root is not None and (refusal := refuse_folder_with_files(root / call.parameters["path"], call)):
+            return refusal
         removed_bytes = None if root is None else self._delete(root, root / call.parameters["path"], call)
         return replace(await super().clean(call), removed_bytes=removed_bytes)
 

@@ -123,28 +123,40 @@ class Job:
     def _finish_prefix(self, first: ListPrefixResponse) -> None:
         if any(each.state == "unavailable" for each in self.items):
             return
-        last = self._list()
-        if last is None:
-            return
-        self.items = prefix.add_what_is_left(self.items, last)
-        if last.entries:
-            return
-        if first.HasField("folder") and last.HasField("folder") and self._is_all_erased():
+        last = self._list_what_is_left()
+        if last and first.HasField("folder") and last.HasField("folder") and self._is_all_erased():
             self._remove_folder(Item(f"{last.location}/", last.folder, is_listed=True))
-        if self._is_all_erased():
+            last = self._list_what_is_left()
+        if last and self._is_all_erased():
             print_note(f"Nothing is left below {last.location or self.prefix_text.removesuffix('/')}/.")
+
+    def _list_what_is_left(self) -> ListPrefixResponse | None:
+        listing = self._list()
+        if listing is not None:
+            self.items = prefix.add_what_is_left(self.items, listing)
+        return listing
 
     def _is_all_erased(self) -> bool:
         return all(each.error is None for each in self.items if each.is_listed)
 
     def _remove_folder(self, folder: Item) -> None:
-        """An empty folder is no copy of anything, so the command succeeds even if it may not be removed."""
+        """An empty folder is no copy of anything, so the command succeeds even if it may not be removed.
+
+        A mark that stands would refuse every lease in the folder, so it is taken back.
+        """
         self._mark_and_wait([folder])
-        if folder.state == "refused" and not isinstance(folder.error, errors.ResourceChanged):
-            assert folder.error is not None, "a refusal is an error"
-            print_note(f"Note: the emptied folder {folder.given} stays: {folder.error.message}")
-        elif folder.error is not None and folder.state != "not_found":
+        if folder.error is None or folder.state == "not_found":
+            return
+        cancelled = Item(folder.given, folder.thing)
+        if folder.is_waiting:
+            self._run(lambda steps: steps.cancel([cancelled], dry_run=False))
+        has_no_mark = folder.state == "refused" or (folder.is_waiting and cancelled.error is None)
+        if not has_no_mark:
             self.items.append(folder)
+        elif folder.is_waiting:
+            print_note(f"Note: the folder {folder.given} stays, because it has got a file, or its removal had to wait.")
+        else:
+            print_note(f"Note: the folder {folder.given} stays: {folder.error.message}")
 
     def _run[T](self, step: Callable[[Steps], Awaitable[T]]) -> T:
         invocation = self.invocation

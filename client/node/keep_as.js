@@ -165,11 +165,12 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
       inner.place = made;
       const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
+      await noteCopy(leasing, inner, place, timeoutMs); // it is left behind if this program is killed
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(block, file, source, destination, mode);
       await record?.();
       await rename(block, file, place);
-      return await noteCopy(block, place, timeoutMs);
+      return await noteCopy(leasing, block, place, timeoutMs); // only now, so that a failed copy costs the source no undo
     } finally {
       if (inner.place) await fs.unlink(locationOf(inner.place)).catch(() => {}); // a failed copy may fill the disk
       await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
@@ -179,15 +180,12 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
   throw invalid("keepAs", [problem, ...problems.slice(-1)].join(": "));
 }
 
-/** The source loses its undo only once its copy is on the disk, and where `erase` can reach it. */
-async function noteCopy(block, destination, timeoutMs) {
-  const { leasing, lease } = block;
+/** Have a block's file skip the trash. A failure is only a warning, because the job's result matters more. */
+async function noteCopy(leasing, { lease, place }, destination, timeoutMs) {
   if (!lease || !destination.root) return;
   const note = () => leasing.call("NoteCopy", { leaseId: lease.id }, timeoutMs);
   await leasing.patiently(note, timeoutMs).catch((error) => {
-    // The result is saved, so the job must not fail.
-    const source = locationOf(block.place);
-    emitWarning(`keepAs has saved a copy of ${source}, but that source may still go to the trash: ${error.message}`);
+    emitWarning(`${locationOf(place)} may go to the trash, where an erasure of its copy misses it: ${error.message}`);
   });
 }
 

@@ -55,7 +55,8 @@ async function nearest(file) {
 /** The URL of an object, or the absolute path with its links and `..`, which `path.resolve` would misread. */
 function asTyped(text, field) {
   if (isObjectUrl(text)) return text;
-  if (text.startsWith("file:///")) return fileURLToPath(text);
+  // A file has no query or fragment, and cutting one off would leave the path of another file.
+  if (text.startsWith("file:///")) return fileURLToPath(text.replace(/[?#\\]/g, encodeURIComponent));
   if (text.includes("://") || isCollapsedUrl(text)) {
     const [shown] = text.split("?"); // a query may be a signature
     const remedy = adviseOnUrl(text) || "give one of those";

@@ -182,15 +182,16 @@ class KeepAs:
     async def _save_copy(self, source: Path, far_root: str | None) -> None:
         """Save a copy. The source loses its undo only once that is on the disk, and where `erase` can reach it."""
         await self._copy_and_rename_to_destination(source, far_root)
-        block = self.block
+        await self._note_copy(self.block)
+
+    async def _note_copy(self, block: BlockState) -> None:
+        """Have the block's file skip the trash. A failure is only logged, because the job's result matters more."""
         if block.lease_block is None or not self.destination.root:
             return
         try:
             await block.runner.run(block.leasing.note_copy(block.lease_block.lease, self.timeout))
-        except GarbageTruckError as error:  # the result is saved, so the job must not fail
-            logger.warning(
-                "keep_as has saved a copy of %s, but that source may still go to the trash: %s", source, error
-            )
+        except GarbageTruckError as error:
+            logger.warning("%s may go to the trash, where an erasure of its copy misses it: %s", block, error)
 
     async def _copy_and_rename_to_destination(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
@@ -212,13 +213,15 @@ class KeepAs:
                 continue
             async with AsyncExitStack() as stack:
                 try:
-                    copy = await stack.enter_async_context(_temp_file_for_copy(self.block, folder, self.timeout))
+                    made = await stack.enter_async_context(_temp_file_for_copy(self.block, folder, self.timeout))
                 except (InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, OSError) as error:
                     if folder and not isinstance(error, UNUSABLE):
                         raise
                     problems.append(str(error))
                     continue
+                copy = made.path
                 if results.is_on_same_mount(copy, destination):
+                    await self._note_copy(made)  # it is left behind if this program is killed
                     await on_disk(results.copy_into_open_file, source, copy.open("r+b"))
                     await on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
@@ -242,8 +245,10 @@ def _may_rename(block: BlockState) -> bool:
 
 
 @asynccontextmanager
-async def _temp_file_for_copy(block: BlockState, folder: str | None, timeout: float | None) -> AsyncIterator[Path]:
-    """Yield the path of a new, leased file in `folder`, into which the source can be copied. Remove it afterwards.
+async def _temp_file_for_copy(
+    block: BlockState, folder: str | None, timeout: float | None
+) -> AsyncIterator[BlockState]:
+    """Yield the block of a new, leased file in `folder`, into which the source can be copied. Remove it afterwards.
 
     Without a `timeout`, taking the lease is retried through any outage.
     """
@@ -264,7 +269,7 @@ async def _temp_file_for_copy(block: BlockState, folder: str | None, timeout: fl
                 raise
         await block.runner.run(asyncio.sleep(KEEP_RETRY_S_MAX))
     try:
-        yield copy.path
+        yield copy
     finally:
         with suppress(OSError):  # a failed copy is removed right away, because it may have filled the disk
             copy.path.unlink()

@@ -67,7 +67,8 @@ def parse_location(location: object, field: str) -> str:
     if text.startswith(URL_STARTS):
         return text
     if text.startswith("file:///"):
-        text = url2pathname(text.removeprefix("file://"))
+        # A file has no query or fragment, and cutting one off would leave the path of another file.
+        text = url2pathname(text.removeprefix("file://").replace("?", "%3F").replace("#", "%23"))
     elif "://" in text or is_object_target(text):  # A URL looks like a target once `Path` has dropped a slash.
         shown = text.partition("?")[0]  # A query may be a signature.
         remedy = advise_on_url(text) or "give one of those"

@@ -306,7 +306,7 @@ class Attempt:
         if not self._is_kept:
             if self._may_be_recreated(found):
                 found = CleanupResult.failed(MAY_BE_IN_USE, retryable=False, of_target=True)
-            elif self._resource.erasure_id and self._is_unnamed_folder(found):
+            elif self._resource.erasure_id and self._is_unnamed_folder(found) and not self._is_in_root_of_nodes:
                 found = CleanupResult.failed(FOLDER_NOT_ERASED, retryable=False, of_target=True)
             if isinstance(found, str) and self._is_check_only_step():
                 self.operation = build_keep_operation(self._resource)
@@ -333,11 +333,15 @@ class Attempt:
         return resource.interrupted is not None or (was_target_found(first) and found != first)
 
     def _is_unnamed_folder(self, found: str | CleanupResult) -> bool:
-        """Return True if the erasure of a file has found a folder."""
+        """Return True if an erasure has found a folder whose files it was not meant to take."""
         erasure = self._context.ledger.erasure(self._resource)
         return (
             erasure is not None and not erasure.may_be_folder and isinstance(found, str) and is_folder_identity(found)
         )
+
+    @property
+    def _is_in_root_of_nodes(self) -> bool:
+        return self._spec.target.startswith("file:/")
 
     def _is_check_only_step(self) -> bool:
         """Return True if this step runs again after a restore only to observe its target, and must delete nothing."""
@@ -509,6 +513,7 @@ class Attempt:
             within_kept=within_kept,
             founded_ms=founded_ms,
             is_final=resource.erasure_id > 0,
+            only_if_empty=resource.erasure_id > 0 and self._is_unnamed_folder(self._observation),
         )
 
     def _may_still_delete(self) -> bool:

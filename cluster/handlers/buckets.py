@@ -56,10 +56,12 @@ class Location:
         return key.startswith(self.key) if self.is_prefix else key == self.key
 
 
-def sight_key(prefix: str, key: str, *, is_current: bool) -> Iterator[Sighting]:
-    """Yield what one entry in the listing of `prefix` shows, unless it is one of our own objects."""
+def sight_key(prefix: str, key: str, *, is_current: bool, is_empty: bool = False) -> Iterator[Sighting]:
+    """Yield what an entry in the listing of `prefix` shows, unless it stands for a folder, or is a probe's trace."""
     path = key.removeprefix(prefix)
-    if not any(each.startswith(RESERVED_PREFIX) for each in path.split("/")):
+    is_folder = key.endswith("/") and is_empty
+    is_of_probe = is_empty and any(each.startswith(RESERVED_PREFIX) for each in path.split("/"))
+    if not (is_folder or is_of_probe):
         yield path, Traces(exists=True) if is_current else Traces(versions=1)
 
 

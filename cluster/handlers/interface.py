@@ -391,6 +391,8 @@ class CleanupCall:
 
     That includes earlier copies in its trash, and old versions, even if the target itself is `ABSENT`.
     """
+    only_if_empty: bool = False
+    """True if the target is a folder that may be removed only while it has no file. Only `file` handlers get this."""
 
     def may_proceed(self) -> bool:
         """Return True if the attempt may still change the store. Call this immediately before each side effect."""

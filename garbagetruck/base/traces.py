@@ -17,6 +17,8 @@ class Traces:
     """The namespace's trash entries that are the target, lie within it, or are folders that contain it."""
     is_only_within: bool = False
     """True if all of those entries lie within the target, which was thus a folder that no cleanup has named."""
+    has_trashed_file: bool = False
+    """True if one of those entries is, or has, a file at exactly the target, and not only a folder."""
     foreign_copies: int = 0
     """Such entries of other namespaces."""
     versions: int = 0

@@ -1,10 +1,13 @@
 """The source of a `keep_as` copy skips the trash, in Python and in Node.js, so that an erasure leaves nothing (I20)."""
 
+import itertools
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
 from tests.end_to_end.apps import refuses
+from tests.end_to_end.client_drivers import Failed
 from tests.integration.temporary.support import goes, node_of
 
 SECRET = "the passport of user 17"
@@ -29,6 +32,31 @@ def upload(site, content):
     with site.app.temp_file(site.root) as file:
         file.path.write_text(content)
         return file.hand_over("1h"), file.path
+
+
+@pytest.mark.long
+def test_i20_copy_that_a_killed_program_leaves_skips_the_trash(site, new_app, monkeypatch):
+    """The program is killed one step later each time, until it leaves a whole copy."""
+    monkeypatch.setenv("GARBAGETRUCK_DIR", str(site.root))
+    (site.root / "source").write_text(SECRET)
+    for step in itertools.count():
+        with new_app() as doomed, suppress(Failed), doomed.use(site.root / "source", ttl=2) as source:
+            doomed.kill_at(step)
+            source.keep_as(site.root / "result")
+        assert not (site.root / "result").exists()
+        if left_behind := set(copies_in(site.root)) - {site.root / "source"}:
+            break
+    goes(*left_behind)
+    assert copies_in(site.root) == [site.root / "source"]
+
+
+@pytest.mark.long
+def test_file_url_is_not_cut_short(site):
+    for name in "a", "a#2", "a?2":
+        (site.root / name).write_text(name)
+    for name in "a#2", "a?2":
+        with site.app.use(f"file://{site.root}/{name}") as file:
+            assert file.path.name == name
 
 
 def test_i20_only_the_source_of_a_saved_copy_skips_the_trash(site, tmp_path):

@@ -3,7 +3,7 @@
 Invariants:
 - A listing is complete, or it is refused.
 - Every `Thing` in it deletes only files and objects that lie below the folder, or the one that the caller has named.
-- A folder without a resource is never erased in a place, and in the nodes' roots only once it is empty.
+- A folder without a resource is never removed in a place or a bucket, and in the nodes' roots only while it is empty.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ THINGS_MAX = 10_000
 """The most things below one prefix. A larger one is refused."""
 LISTING_SHARE = 0.5
 """The fraction of the caller's remaining time that the listing of a store may take."""
-BY_HAND = "delete it by hand"
+BY_HAND = "delete it by hand, or with `garbagetruck trash purge` if it is in a trash"
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,6 @@ async def list_contents(call: Call, folder: Address, *, takes_itself: bool) -> C
     stored = {} if is_file else await _list_store(call, folder)
     if len(stored) > THINGS_MAX:
         raise build_too_large_error(folder.location)
-    is_removable = _is_removable(call, folder)
     tracked = [entry for owner in _list_owners(call, folder) for entry in _list_entries_of_owner(call, folder, owner)]
     owned = {target for each in tracked for target in each.targets}
     entries = list(tracked)
@@ -108,17 +107,17 @@ async def list_contents(call: Call, folder: Address, *, takes_itself: bool) -> C
             await call.node.budget.wait()
         entry = _build_marker_entry(folder, path) if _is_marker(path) else _build_entry(call, folder, path)
         is_owned = any(each in owned for target in entry.targets for each in (target, *parent_paths(target)))
-        if not (is_owned or (_is_marker(path) and is_removable)):
+        if not is_owned:
             entries.append(entry)
     if len(entries) > THINGS_MAX:
         raise build_too_large_error(folder.location)
 
-    exact = _find_exact_thing(call, folder, itself, has_parts=bool(stored))
+    exact = _find_exact_thing(call, folder, itself)
     if exact is not None:
         entries = [each for each in entries if each.label != exact.label]
         entries.append(exact if takes_itself else exact.stay(describe_exact_thing(exact.label)))
     is_left = bool(stored) or itself.are_found or call.node.machine.has_keeps_at(folder.target)
-    if is_removable and is_left and not is_file:
+    if _is_removable(call, folder) and is_left and not is_file:
         return Contents(entries, _build_thing_of_folder(folder))
     return Contents(entries)
 
@@ -239,16 +238,16 @@ def _is_unicode(path: str) -> bool:
 
 
 def _is_marker(path: str) -> bool:
-    """Return True for the key of an object that stands for a folder. Only the erasure of a prefix can delete it."""
+    """Return True for a key that looks like a folder, although its object has data. No cleanup can name it."""
     return not path or path.endswith("/")
 
 
 def _build_marker_entry(folder: Address, path: str) -> Entry:
     label = printable(folder.location + path)
-    return Entry(label).stay(f"the object {label} ends in a slash, and no prefix may be deleted there; {BY_HAND}")
+    return Entry(label).stay(f"the object {label} ends in a slash, so no cleanup can name it; {BY_HAND}")
 
 
-def _find_exact_thing(call: Call, folder: Address, itself: Traces, *, has_parts: bool) -> Entry | None:
+def _find_exact_thing(call: Call, folder: Address, itself: Traces) -> Entry | None:
     """Return the file or object that has the folder's own path, if there is a trace of one."""
     if folder.match.is_in_bucket:
         address = locations.switch_key_and_prefix(call, folder)
@@ -259,8 +258,7 @@ def _find_exact_thing(call: Call, folder: Address, itself: Traces, *, has_parts:
         is_found = is_leased or itself.are_found
     else:
         address = folder
-        is_only_in_trash = itself.trash_copies > 0 and not (itself.exists or has_parts or itself.is_only_within)
-        is_found = is_only_in_trash or (itself.exists and not itself.is_folder)
+        is_found = not itself.is_folder and (itself.exists or itself.has_trashed_file)
     if address is None or not is_found or not call.rights.effective_grant.may_scan(address.target):
         return None
     return _build_entry_of_address(call, address)
@@ -280,6 +278,9 @@ def _is_kept_by_worker(call: Call, folder: Address) -> bool:
 
 
 def _is_removable(call: Call, folder: Address) -> bool:
+    """Return False for a prefix in a bucket, whose deletion would also take an object that is saved meanwhile."""
+    if folder.match.is_in_bucket:
+        return False
     references = call.node.references
     has_place = references.find_place_of(folder.target) or references.find_place_within(folder.target)
     return folder.match.root.has_folders and not has_place and locations.may_delete(call, folder.cleanup)

@@ -2,7 +2,7 @@
 
 Invariants:
 - The store is asked only about what the grant's `cleanups` cover, or about an erasure that the caller may see.
-- A folder or prefix is erased only if a resource tracks it, or if `--prefix` has emptied it.
+- The files in a folder or prefix are erased with it only if a resource tracks it, or a worker has kept it.
 - A refusal names only resources that the caller may see.
 """
 
@@ -19,7 +19,7 @@ async def find(call: Call, address: Address, leased_as: str = "", *, takes_folde
     """Return what is to be erased at the address, or None if there is no trace of anything.
 
     `leased_as` is a spelling of the path that is the name of a resource without a cleanup. Its leases are waited for.
-    With `takes_folder`, the address may be a folder or prefix that no resource tracks, and all in it is erased.
+    With `takes_folder`, the address may be a folder that no resource tracks. It is removed only if it has no file.
     """
     if owner := plans.find_owner(call, address.target):
         return await _plan_for_owner(call, address, owner)
@@ -80,7 +80,7 @@ async def _find_folder(call: Call, address: Address, *, is_kept: bool) -> Plan |
         generation=generation,
         cleanups=(address.cleanup,),
         is_by_path=True,
-        may_be_folder=True,
+        may_be_folder=bool(address.cleanup.host),  # No node can empty a worker's folder, so that is erased whole.
         must_find=not (is_kept or found.has_found),
     )
 

@@ -6,6 +6,9 @@ Invariants:
 - If the folder and the names stand for different things, the call is refused.
 """
 
+from itertools import dropwhile
+from urllib.parse import quote
+
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, places
@@ -69,11 +72,22 @@ def _resolve_folder(call: Call, given: Thing) -> Address | None:
         return None
     if _may_be_names(given.text) and not call.rights.effective_grant.may_clean(f"{folder.target}/"):
         return None
+    if not folder.match.is_in_bucket:
+        _refuse_widening_parts(given.text)
     folders.require_right_to_empty(call, folder)
     if place := call.node.references.find_place_within(folder.target):
         problem = f"{folder.location} covers the whole place {place.location}, which is never erased"
         raise errors.invalid("prefix", f"{problem}; give a folder in it")
     return folder
+
+
+def _refuse_widening_parts(text: str) -> None:
+    """Refuse a path such as `users/$ID/` if the id is empty or `..`, which would take the files of all users."""
+    path = text.removeprefix("file://")
+    below_start = dropwhile(lambda each: each in ("", ".", ".."), path.split("/"))
+    if "//" in path or {".", ".."} & set(below_start):
+        problem = f"{text!r} has a part that is empty, `.` or `..`, so it may cover more than you mean"
+        raise errors.invalid("prefix", f"{problem}; write the folder's path without that part")
 
 
 async def _list_named(call: Call, text: str) -> list[Resource]:
@@ -95,9 +109,7 @@ async def _list_named(call: Call, text: str) -> list[Resource]:
 
 def _build_ambiguity_error(text: str, folder: Address, stranger: Resource) -> CallError:
     problem = f"{text!r} may mean names such as {stranger.name!r}, or {folder.location}, which has other things"
-    remedy = (
-        f"for the files, give file://{folder.location}/; for the names, run the command in a folder outside the root"
-    )
+    remedy = f"for the files, give file://{quote(folder.location)}/; for the names, run the command in a folder outside the root"
     return errors.invalid("prefix", f"{problem}; {'name the things' if folder.is_prefix else remedy}")
 
 

@@ -7,6 +7,7 @@ Invariants:
 """
 
 from contextlib import suppress
+from urllib.parse import quote
 
 import xxhash
 
@@ -202,7 +203,7 @@ async def _refuse_second_meaning(call: Call, thing: Thing, found: Found) -> None
         elif await paths.has_trace(call, each, counts_links=counts_links):
             name = found.name if isinstance(found, Tombstone) else found.resource
             problem = f"{describe(thing)!r} may mean the resource {name!r}, or {each.location}, which is something else"
-            remedy = f"give the absolute path or URL of the one that you mean, such as file://{each.location}"
+            remedy = f"give the absolute path or URL of the one that you mean, such as file://{quote(each.location)}"
             raise errors.invalid("thing", f"{problem}; {remedy if each.location.startswith('/') else 'name only one'}")
 
 

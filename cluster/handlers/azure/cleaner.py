@@ -82,7 +82,7 @@ class Cleaner:
             async for page, _ in pages:
                 for each in page:
                     is_current = each.kind is Kind.BLOB and not each.is_soft_deleted
-                    listing.extend(sight_key(prefix.key, each.key, is_current=is_current))
+                    listing.extend(sight_key(prefix.key, each.key, is_current=is_current, is_empty=not each.size))
                 if listing.is_full:
                     break
         return listing.traces

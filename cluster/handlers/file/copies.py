@@ -64,6 +64,8 @@ class CopyCount:
     own: int = 0
     own_within: int = 0
     """How many of the namespace's own copies lie below the path."""
+    has_own_file: bool = False
+    """True if one of them may be a file at exactly the path."""
     foreign: int = 0
     doubt: str = ""
     """Why there may be more, or "" if the count is complete."""
@@ -81,6 +83,8 @@ def count_copies(root: int, owner: int | None, contents: TrashContents, place: P
                 note = _read_note_of_copy(shard, name, place)
                 if note is None and has_lost_note(shard, name):
                     count.doubt = explain_pathless_entry(place, name)
+                if note is not None and note.namespace == namespace:
+                    count.has_own_file |= _is_copy_a_file(shard, name, note, place)
         except FileNotFoundError:
             continue
         except OSError as error:
@@ -99,6 +103,7 @@ def count_copies(root: int, owner: int | None, contents: TrashContents, place: P
         count.doubt = _explain_unsearched_remnants(error, place)
     else:
         count.own += remnants.count(True)
+        count.has_own_file |= any(remnants)
         count.foreign += remnants.count(False)
     return count
 
@@ -314,6 +319,17 @@ def _read_note_of_copy(shard: Shard, name: str, place: Place) -> Note | None:
     with contextlib.ExitStack() as opened:
         spots = find_spots_in_entry(opened, shard, entry, note, place)
         return note if any(map(_exists, spots)) else None
+
+
+def _is_copy_a_file(shard: Shard, name: str, note: Note, place: Place) -> bool:
+    """Return True if the entry `name` has something at exactly `place` that is no folder."""
+    entry = find_entry(shard, name.partition(".")[0], note)
+    if entry is None or _is_below(note.path, place.path):
+        return False
+    with contextlib.ExitStack() as opened:
+        spots = find_spots_in_entry(opened, shard, entry, note, place)
+        found = (lstat_at(each.parent, each.name) for each in spots)
+        return any(each is not None and not stat.S_ISDIR(each.st_mode) for each in found)
 
 
 def find_spots_in_entry(opened: contextlib.ExitStack, shard: Shard, entry: str, note: Note, place: Place) -> list[Spot]:

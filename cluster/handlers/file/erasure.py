@@ -54,6 +54,7 @@ def _collect_traces(place: Place, namespace: str, owner: int | None, contents: T
         is_link=status is not None and stat.S_ISLNK(status.st_mode),
         trash_copies=copies.own,
         is_only_within=0 < copies.own == copies.own_within,
+        has_trashed_file=copies.has_own_file,
         foreign_copies=copies.foreign,
         is_partial=bool(copies.doubt),
     )

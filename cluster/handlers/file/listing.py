@@ -127,6 +127,7 @@ class _OpenFolder(FolderPlace):
     def __init__(self, descriptor: int) -> None:
         super().__init__(read_descriptor_path(descriptor))
         self._descriptor = descriptor
+        self._reserved: list[str] = []
 
     def list_paths(self) -> Iterator[tuple[str, bool]]:
         """Yield the path of everything but folders, each with whether it is a link."""
@@ -139,6 +140,7 @@ class _OpenFolder(FolderPlace):
                 raise ObservationError(f"{problem}; {remedy}, or erase narrower prefixes", of_target=True)
             else:
                 yield found.name, found.why == LINK
+        yield from ((path, False) for path in self._reserved)
 
     @override
     def open_top(self) -> int:
@@ -146,8 +148,10 @@ class _OpenFolder(FolderPlace):
 
     @override
     def see_reserved(self, descriptor: int, start: str, name: str) -> None:
-        """Refuse a remnant, because nothing tells which path it had."""
+        """List a reserved name, which a user may have chosen. Refuse a remnant, since nothing tells its former path."""
         labels = os.fsencode(name)
-        if labels.startswith(LABELS_PREFIX) and (tombstones := list_tombstones(descriptor, labels)):
+        if not labels.startswith(LABELS_PREFIX):
+            self._reserved.append(start + name)
+        elif tombstones := list_tombstones(descriptor, labels):
             problem = f"a cleanup has not finished deleting {self.real}/{start}{tombstones[0].decode()}"
             raise ObservationError(f"{problem}; if none is running, delete it yourself, and try again", of_target=True)

@@ -57,6 +57,7 @@ from garbagetruck.base.mounts import find_mount_of
 from garbagetruck.base.nfs import is_nfs, refresh_cached_name
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, build_identity_changed_error
+from garbagetruck.cluster.handlers.file.empty_folders import remove_if_empty
 from garbagetruck.cluster.handlers.file.fence import (
     Fence,
     FenceBusyError,
@@ -523,6 +524,12 @@ class Removal:
         name = self.place.name
         self._require_claimed_target(parent, descriptor, status)
         self._is_file = not stat.S_ISDIR(status.st_mode)
+        if self.call.only_if_empty and not self._is_file:
+            remove_if_empty(parent, name, self.call.may_proceed)  # If it fails, it has deleted no file.
+            self._removed = True
+            self._renamed = True
+            self._untouched = False
+            return None
         if self._needs_undo:
             self._move_to_trash_or_wait(hop, parent, status, table)
             return None

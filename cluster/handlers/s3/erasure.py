@@ -175,7 +175,8 @@ class Eraser:
             copies = await self._find_soft_deleted(deleter, prefix, entries_max)
             listing = TraceListing(limit)
             for each in contents.found:
-                listing.extend(sight_key(prefix.key, each.key, is_current=each.is_latest and not each.is_marker))
+                is_current = each.is_latest and not each.is_marker
+                listing.extend(sight_key(prefix.key, each.key, is_current=is_current, is_empty=not each.size))
             for key in [each.key for each in contents.uploads] + [each.key for each in copies]:
                 listing.extend(sight_key(prefix.key, key, is_current=False))
             if listing.is_full or (contents.is_complete and len(copies) < entries_max):

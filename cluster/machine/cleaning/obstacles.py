@@ -120,7 +120,8 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
     for hold in resource.holds:
         yield _build_hold_obstacle(state, resource, hold)
     if resources.is_erasure_delayed(state, resource):
-        yield Obstacle(Wait.LEASE, "a program, perhaps of another namespace, has a `use` block open on it")
+        why = "a program, perhaps of another namespace, has a `use` block open on it, or went silent in one"
+        yield Obstacle(Wait.LEASE, f"{why}; its lease is on a resource `reading/…`, and `status` names a silent holder")
     if resource.only_protects:
         return
     if state.guests:

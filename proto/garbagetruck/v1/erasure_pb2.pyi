@@ -82,7 +82,7 @@ class Thing(_message.Message):
     so a row that has come since makes the erasure wait.
     """
     is_emptied_folder: _builtins.bool
-    """Set by ListPrefix. `place` is a folder or a prefix, which is refused unless nothing is left below it."""
+    """Set by ListPrefix. `place` is a folder. If a file is in it, the call is refused, or the erasure fails."""
     @_builtins.property
     def place(self) -> _temporary_pb2.Place:
         """Where the caller sees the thing, if it is or may be a local path in a root. A link at its end is not followed."""

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -83,6 +84,49 @@ def test_i20_a_kept_folder_is_emptied_and_kept_no_longer(uploads, monkeypatch):
     uploads.run(f"erase --prefix 1/ {FOR_REAL}")
     assert (uploads.list_copies("b/"), (uploads.root / "b/1").exists()) == ([], False)
     assert not uploads.truck.resources.explain(str(uploads.root / "b/1")).kept
+
+
+def test_i1_a_file_that_is_saved_in_the_emptied_folder_stays(uploads):
+    """A block on the empty folder delays its removal, so the file surely comes after the mark."""
+    folder = uploads.root / "late/1"
+    (folder / "empty").mkdir(parents=True)
+    uploads.write("late/1/old")
+    with ThreadPoolExecutor() as pool:
+        with uploads.truck.use(folder / "empty"):
+            erasing = pool.submit(uploads.run, f"erase --prefix {folder}/ {FOR_REAL} --timeout 10s", exits=5)
+            until(lambda: [each for each in uploads.truck.resources.list(name_prefix=str(folder)) if is_own_mark(each)])
+            uploads.write("late/1/empty/new")
+        assert "has appeared" in erasing.result()[1]
+    assert uploads.list_copies("late/") == ["late/1/empty/new"]
+    uploads.lease("late", "late/1/empty/new")
+
+
+def is_own_mark(resource):
+    return resource.name.endswith("/1") and resource.erasure
+
+
+def test_i20_a_folder_in_the_trash_is_erased(uploads):
+    uploads.write("gone/1/deep/part")
+    uploads.throw_away("gone", "gone/1")
+    for _ in range(2):
+        uploads.run(f"erase --prefix {uploads.root}/gone/1/ {FOR_REAL}")
+    assert uploads.list_copies("gone/") == []
+
+
+def test_i20_a_file_with_a_reserved_name_stays_and_fails_the_command(uploads):
+    uploads.write("reserved/1/.garbagetruck-notes")
+    assert ".garbagetruck-notes" in uploads.run(f"erase --prefix {uploads.root}/reserved/1/ {FOR_REAL}", exits=5)[1]
+    assert uploads.list_copies("reserved/") == ["reserved/1/.garbagetruck-notes"]
+
+
+def test_i1_a_prefix_is_never_shortened(uploads):
+    for path in "short/ann/a", "short/ann#2/a", "short/ann?2/a":
+        uploads.write(path)
+    for user in "", "ann/..", ".":
+        uploads.run(f"erase --prefix {uploads.root}/short/{user}/ {FOR_REAL}", exits=1)
+    for user in "ann#2", "ann?2":
+        uploads.run(f"erase {FOR_REAL} --prefix", f"file://{uploads.root}/short/{user}/")
+    assert uploads.list_copies("short/") == ["short/ann/a"]
 
 
 def test_i20_a_link_and_another_namespace_s_files_stay_and_fail_the_command(uploads):

@@ -106,9 +106,9 @@ async def site(request, tmp_path, monkeypatch):
 @pytest.mark.parametrize("site", ALL, indirect=True)
 async def test_i20_everything_below_the_prefix_is_listed_and_nothing_else(site):
     assert await site.list(10) == {}
-    for key in ("tmp/17/a", "tmp/17/d/e/b", "tmp/17/ä+ %", "tmp/17/.garbagetruck-owner", "tmp/170/a", "tmp/17.txt"):
+    for key in ("tmp/17/a", "tmp/17/d/e/b", "tmp/17/ä+ %", "tmp/17/.garbagetruck-notes", "tmp/170/a", "tmp/17.txt"):
         await site.put(key)
-    assert await site.list(3) == dict.fromkeys(("a", "d/e/b", "ä+ %"), Traces(exists=True))
+    assert await site.list(4) == dict.fromkeys(("a", "d/e/b", "ä+ %", ".garbagetruck-notes"), Traces(exists=True))
 
 
 @pytest.mark.parametrize("site", ALL, indirect=True)

@@ -46,7 +46,7 @@ class History:
 # -- Folders -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("spelling", ["{}/u/1", "{}/u/1/", "file://{}/u/1/", "{}//u/1//"])
+@pytest.mark.parametrize("spelling", ["{}/u/1", "{}/u/1/", "file://{}/u/1/"])
 async def test_i20_a_folder_has_its_files_its_trash_and_its_leases_but_no_neighbour(site, spelling):
     for path in "u/1/untracked", "u/1/deep/kept", "u/1/trashed", "u/17/a", "u/1.jpg":
         site.write(path)
