@@ -20,6 +20,7 @@ This module does not deal with how the service carries out a deletion.
 """
 
 import asyncio
+import codecs
 import hashlib
 import hmac
 import json
@@ -28,7 +29,7 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import ClassVar, Literal, NamedTuple, override
 from urllib.parse import quote, unquote, urlsplit
@@ -276,7 +277,8 @@ def _describe_failure_status(status: int) -> str:
 
 # -- Whose answer it is ------------------------------------------------------------------------------------------------
 
-_PAGE_START = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
+_PAGE_STARTS = (b"<!doctype html", b"<html")
+_PADDING = b" \t\n\r\v\f\0" + codecs.BOM_UTF8
 _BARE_NOT_FOUND = (
     "404, which may come from a proxy or a wrong `base_url`; "
     "let the service answer 204 or 410 if the target is gone, or set `answer_header`"
@@ -287,20 +289,32 @@ _WEB_PAGE = (
 )
 
 
+def _may_become_page(body: bytes) -> bool:
+    """Return True if this start of a body is too short, without its padding, to show whether a page begins."""
+    start = body.lstrip(_PADDING).lower()
+    return any(each.startswith(start) for each in _PAGE_STARTS)
+
+
 class _Answer(NamedTuple):
     """A response with the start of its body."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
+    is_whole: bool
 
     @property
     def is_web_page(self) -> bool:
         """Flask and Express call any text HTML, so that type alone makes no page."""
-        is_called_html = "html" in self.headers.get("Content-Type", "").lower()
+        kind = self.headers.get("Content-Type", "").lower()
+        if self.body.lstrip(_PADDING).lower().startswith(_PAGE_STARTS):
+            return True
+        is_undecided = not self.is_whole and _may_become_page(self.body)
+        if "html" not in kind:
+            return is_undecided and bool(self.body) and "json" not in kind  # Blanks may keep a JSON answer alive.
         has_body = self.status != HTTPStatus.NO_CONTENT and self.headers.get("Content-Length") != "0"
-        is_unread = has_body and (not self.body or "Content-Encoding" in self.headers)
-        return bool(_PAGE_START.match(self.body)) or (is_called_html and (b"<" in self.body or is_unread))
+        is_unread = is_undecided or not self.body or "Content-Encoding" in self.headers
+        return b"<" in self.body or (has_body and is_unread)
 
     def shows_route(self, method: str) -> bool:
         """Return True if this answer to `OPTIONS` shows that the 404 to `method` has come from a route for the path.
@@ -505,7 +519,8 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
 
     async def _ask(self, method: str, path: str, call: CleanupCall) -> _Answer:
         async with self._request(method, path, call) as response:
-            return _Answer(response.status, response.headers, await _read_body_start(response))
+            body = await _read_body_start(response)
+            return _Answer(response.status, response.headers, body, is_whole=response.content.at_eof())
 
     def _describe_error(self, error: Exception) -> str:
         if isinstance(error, AddressRefusedError):
@@ -695,12 +710,13 @@ def _toggle_slash(path: str) -> str:
 
 
 async def _read_body_start(response: aiohttp.ClientResponse) -> bytes:
-    """Return the start of the response body, or b"" if it cannot be read within `ANSWER_TIMEOUT_S`."""
-    try:
+    """Return the start of the response body, as far as it comes within `ANSWER_TIMEOUT_S`. Read on past padding."""
+    body = b""
+    with suppress(TimeoutError, aiohttp.ClientError):
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            return await response.content.read(ANSWER_BYTES_MAX)
-    except TimeoutError, aiohttp.ClientError:
-        return b""
+            while len(body) < ANSWER_BYTES_MAX and _may_become_page(body) and not response.content.at_eof():
+                body += await response.content.read(ANSWER_BYTES_MAX - len(body))
+    return body
 
 
 def _build_call_headers(call: CleanupCall) -> dict[str, str]:

@@ -254,6 +254,11 @@ async def test_i8_request_is_not_repeated_after_the_claim(service: Service) -> N
     [
         (200, "text/html", b"<h1>Sign in</h1>", Verdict.FAILED),
         (200, "text/plain", b"\n<!DOCTYPE html>", Verdict.FAILED),
+        (200, "text/plain", b"\xef\xbb\xbf<!DOCTYPE html>", Verdict.FAILED),
+        pytest.param(200, "text/html", b"\n" * 3_000 + b"<h1>Sign in</h1>", Verdict.FAILED, id="padded"),
+        pytest.param(200, "text/plain", b" " * 2_045 + b"<html>", Verdict.FAILED, id="cut"),
+        pytest.param(200, "application/json", b" " * 3_000 + b"{}", Verdict.DONE, id="padded-json"),
+        (200, "text/html", b"\n", Verdict.DONE),
         (202, "text/html", b"<html>", Verdict.FAILED),
         (410, "text/html", b"<html>", Verdict.FAILED),
         (200, "text/html", b"ok", Verdict.DONE),
