@@ -7,7 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from garbagetruck.base.printing import printable
-from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT
+from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT, to_mere_value
+from garbagetruck.base.targets import is_location
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import may_read_name, run_with_client
 from garbagetruck.cli.output.advice import format_inline_command
@@ -17,9 +18,9 @@ from garbagetruck.client.errors import InvalidArgument, ResourceNotFound
 
 
 def print_files_of_search(invocation: Invocation, text: str, *, has_rows: bool) -> None:
-    """Say what the text means as a path or a row's value. Without `has_rows`, also say what was not searched."""
+    """Say what the text means as a path or a row's value, and what was not searched."""
     notes, limits = run_with_client(invocation, partial(_describe_files, invocation, text), locates=False)
-    for each in notes if has_rows else (*notes, *limits):
+    for each in (*notes, *limits):
         print_note(printable(each))
     if not (has_rows or notes or invocation.all_namespaces):
         print_note(f"Only the resources of namespace {invocation.namespace} were searched; -A searches all namespaces.")
@@ -42,7 +43,25 @@ async def _describe_files(invocation: Invocation, text: str, truck: Truck) -> tu
             return [], []
         there = replace(invocation, namespace=error.metadata["owner_namespace"])
         story = await truck.in_namespace(there.namespace).resources.explain(error.metadata["target"])
-    return _describe_story(invocation, there, text, story), []
+    notes = _describe_story(invocation, there, text, story)
+    if is_location(text) or (story.rows and story.resource is None and not story.kept):
+        return notes, []
+    more, limits = await _describe_value(invocation, text, truck)
+    return [*notes, *more], limits
+
+
+async def _describe_value(invocation: Invocation, text: str, truck: Truck) -> tuple[list[str], list[str]]:
+    """Search the places for a text that also names something else."""
+    value = to_mere_value(text)
+    namespace = await _choose_namespace(invocation, value, truck)
+    if not namespace:
+        return [], [f"Note: {NOT_SEARCHED_FOR_GRANT}."]
+    try:
+        story = await truck.in_namespace(namespace).resources.explain(value)
+    except (InvalidArgument, ResourceNotFound) as error:
+        return [], [f"Note: {error.metadata['unsearched']}."] if "unsearched" in error.metadata else []
+    there = replace(invocation, namespace=namespace)
+    return _describe_story(invocation, there, text, story) if story.rows else [], []
 
 
 def _describe_story(invocation: Invocation, there: Invocation, text: str, story: Story) -> list[str]:

@@ -266,7 +266,7 @@ async def _add_meaning_as_value(
             clauses.append(f"{found.describe_owner()} in namespace {found.namespace!r}")
         else:
             clauses.append(_describe_unseen_tracking(subject))
-    clauses += files.problems[: values.PROBLEMS_MAX]
+    clauses.append(files.describe_limits())
     response.summary = "; ".join(filter(None, clauses))
 
 

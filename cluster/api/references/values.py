@@ -6,7 +6,7 @@ So this finds a file if the value is its path or ends with it, and seldom if the
 Invariants:
 - What is found is only shown. No call changes or deletes anything because of it.
 - A caller finds only the files that it may scan.
-- Finding nothing proves nothing, and the answer says so.
+- No search is known to be complete, and the answer says so, whatever was found.
 """
 
 import asyncio
@@ -39,6 +39,10 @@ ONLY_WHOLE_PATHS = (
     " this name may still exist, as in a subfolder, and may be due for deletion; give its whole path or URL to"
     " `resource explain`, or see `cleanup preview`"
 )
+MAY_BE_MORE = (
+    "other folders may have further files of this name, also ones that are due for deletion, because only exact paths"
+    " and a few examples are searched; `cleanup preview` counts all that will go"
+)
 _WEB_URL = re.compile(r"(https?:)?//", re.IGNORECASE)
 _QUERY_OR_FRAGMENT = re.compile(r"[?#]")
 
@@ -52,7 +56,8 @@ class Found:
 
     def describe_limits(self) -> str:
         """Return a clause that says why there may be further files."""
-        return "; ".join([ONLY_WHOLE_PATHS, *self.problems[:PROBLEMS_MAX]])
+        limit = MAY_BE_MORE if self.targets else ONLY_WHOLE_PATHS
+        return "; ".join([limit, *self.problems[:PROBLEMS_MAX]])
 
 
 # -- From a value to paths ---------------------------------------------------------------------------------------------

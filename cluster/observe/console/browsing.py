@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from garbagetruck.base.namespace_settings import SETTINGS, Unit
-from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT
+from garbagetruck.base.searches import NOT_SEARCHED_FOR_GRANT, to_mere_value
 from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
@@ -46,6 +46,8 @@ class Files:
     """Each `Explain` response with its namespace, which is "" if only rows know the file."""
     unsearched: str = ""
     """A clause that says why a place may have such a file although none was found."""
+    is_named: bool = False
+    """True if the text is the name of a resource or a keep, or a path within a root."""
 
 
 async def resources(visit: Visit) -> Context:
@@ -133,6 +135,20 @@ async def _look_up_exact_name(
 
 
 async def _look_up_files(visit: Visit, namespaces: ListPart, text: str) -> Files:
+    """Ask what the text means. If it is the name of something, also search the places for it."""
+    files = await _ask_for_files(visit, namespaces, text)
+    if is_location(text) or not files.is_named:
+        return files
+    try:
+        more = await _ask_for_files(visit, namespaces, to_mere_value(text))
+    except CallError as error:
+        if error.answer.reason != "INVALID_ARGUMENT":  # The name has the greatest length.
+            raise
+        return files
+    return Files([*files.stories, *more.stories], more.unsearched)
+
+
+async def _ask_for_files(visit: Visit, namespaces: ListPart, text: str) -> Files:
     """Ask what the text means as a path, as a URL, or as the value of a row.
 
     Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are asked. If only rows know a file, every namespace gives
@@ -144,6 +160,7 @@ async def _look_up_files(visit: Visit, namespaces: ListPart, text: str) -> Files
     found = []
     from_rows = []
     unsearched = ""
+    is_named = False
     for name in allowed[: EXACT_LOOKUP_NAMESPACES_MAX if is_location(text) else 1]:
         try:
             story = await visit.call("ResourceService.Explain", namespace=name, resource=text)
@@ -152,14 +169,16 @@ async def _look_up_files(visit: Visit, namespaces: ListPart, text: str) -> Files
                 raise
             metadata = dict(error.metadata)
             if "target" in metadata and not is_location(text):  # It is a path within a root.
-                return await _look_up_files(visit, namespaces, metadata["target"])
+                within = await _ask_for_files(visit, namespaces, metadata["target"])
+                return Files(within.stories, within.unsearched, is_named=True)
             unsearched = metadata.get("unsearched", "")
             continue
+        is_named = bool(story.resource.state or story.kept or not story.rows)
         if story.rows and story.is_by_target and not (story.owner or story.kept):
             from_rows = [("", story)]
         elif story.is_by_target or story.owner or (story.rows and not story.resource.state):
             found.append((name, story))
-    return Files(found or from_rows, unsearched)
+    return Files(found or from_rows, unsearched, is_named)
 
 
 async def namespaces(visit: Visit) -> Context:

@@ -117,6 +117,23 @@ async def test_a_bare_name_in_a_subfolder_is_found_or_the_answer_admits_it(site)
     assert all("it means /srv/p/7/Bär 1.jpg" in each for each in await said_by_both(site, "Bär 1.jpg"))
 
 
+async def test_i17_a_search_that_finds_some_files_admits_that_there_may_be_more(site):
+    site.place.facts = replace(PLACE, summary=replace(PLACE.summary, examples={Standing.WAITING: ["7/a.jpg"]}))
+    for said in await said_by_both(site, "a.jpg"):
+        assert "it means /srv/p/7/a.jpg" in said
+        assert said.count("may have further files of this name") == 1
+
+
+@pytest.mark.parametrize("name", ["old-{}", "{}"])
+async def test_i17_a_matching_resource_hides_neither_the_files_nor_the_caveat(site, name):
+    await site.lease(name.format("b.jpg"), "out/1")
+    await site.lease(name.format("a.jpg"), "out/2")
+    await site.lease("older-b.jpg", "out/3")  # The console opens the page of an only, exact match.
+    for said in await said_by_both(site, "b.jpg"):
+        assert CAVEAT in said
+    assert all("it means /srv/p/a.jpg" in each for each in await said_by_both(site, "a.jpg"))
+
+
 async def test_a_place_that_cannot_be_read_is_named(site):
     site.place.problem = "the disk is away"
     assert all("/srv/p/ was not searched: the disk is away" in each for each in await said_by_both(site, "a.jpg"))
