@@ -107,9 +107,11 @@ def test_a_tenth_may_be_missing(store, way):
     assert (report["missing"]["count"], len(lines)) == (4, 4)
 
 
-def test_i17_large_column_does_not_hide_a_small_one(store):
-    add_rows(store, "photos", named=40, renamed=0)
+@pytest.mark.parametrize("way", [each for each in WAYS if "place" in each])
+def test_i17_declared_column_whose_files_are_all_missing_is_named(store, way):
+    keys = add_rows(store, "photos", named=40, renamed=0)
     add_rows(store, "posts", named=0, renamed=2)
-    report, lines = scan(store, "place", [], Exit.PRECONDITION, columns=["photos.key", "posts.body"])
+    report, lines = scan(store, way, keys, Exit.PRECONDITION, columns=["photos.key", "posts.body"])
     assert "posts.body has values that match no file (2 of 2)" in report["doubts"]["unmatched"]
+    assert report["missing"]["count"] == 2
     assert lines is None
