@@ -79,10 +79,17 @@ def check_config(context: typer.Context, config: ConfigFile) -> None:
     watchdog.start()
     has_faults = threading.Event()
     has_untested = threading.Event()
+    has_advice = threading.Event()
     try:
         flags = _parse_setting_flags(context.args)
         problems = check_configuration(
-            config, os.environ, flags, warn=print_note, on_fault=has_faults.set, on_untested=has_untested.set
+            config,
+            os.environ,
+            flags,
+            warn=print_note,
+            on_fault=has_faults.set,
+            on_untested=has_untested.set,
+            on_advice=has_advice.set,
         )
     finally:
         watchdog.cancel()
@@ -93,6 +100,8 @@ def check_config(context: typer.Context, config: ConfigFile) -> None:
         verdict = "a node would start, but not all would work as written"
     elif has_untested.is_set():
         verdict = "a node would start, but the notes name what could not be tested"
+    elif has_advice.is_set():
+        verdict = "a node would start, but see the warnings"
     else:
         verdict = "nothing is wrong"
     print_note(f"{config}: {verdict}")

@@ -7,8 +7,10 @@ Invariants:
 """
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -25,6 +27,8 @@ from garbagetruck.survey.places.lister import ListedObject, Page
 RETRIES_MAX = 3
 """How often a survey repeats a request that has failed for a passing reason."""
 EXAMINE_S_MAX = 5.0
+EXAMINED_KEYS_MAX = 1_000
+EXAMINED_FOLDERS_MAX = 10
 
 _REMEDY = "the next survey tries again"
 
@@ -49,8 +53,11 @@ class BucketClient(Protocol):
     async def find_undo_problem(self, prefix: str) -> str:
         """Return why a deletion below the prefix could not be undone, with the remedy. Return "" if it could."""
 
-    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
-        """Test the rights that a place needs, with requests that change nothing. Notes say what stays unknown."""
+    async def examine_rights(self, prefix: str, folders: Sequence[str], *, needs_undo: bool) -> Findings:
+        """Test the rights that a place needs, with requests that change nothing. Notes say what stays unknown.
+
+        `folders` are longer prefixes that have objects.
+        """
 
     async def read(self, key: str) -> bytes | None: ...
 
@@ -78,18 +85,45 @@ class BucketStore(BucketPlace):
             self.close()
             raise
 
-    def examine(self, *, needs_undo: bool) -> Findings:
+    def examine(self, is_excepted: Callable[[str], bool], *, needs_undo: bool) -> Findings:
         """Return what `config check` says of the place. This changes nothing."""
         try:
-            return self._blocking.wait(self._examine_in_time, needs_undo)
+            found = self._blocking.wait(self._examine_in_time, is_excepted, needs_undo)
         except TimeoutError:
             return Findings(notes=[f"cannot tell the rights in {self.url}: the tests took over {EXAMINE_S_MAX:g} s"])
         except (AttemptError, LookupError, ValueError) as error:
             return Findings(warnings=[f"cannot test the rights in {self.url}: {error}"])
+        try:
+            return replace(found, marks=[*self.read_marks().values()])
+        except SurveyError as error:
+            unknown = f"cannot tell whether another cluster has marked {self.url}: {error.problem}"
+            return replace(found, notes=[*found.notes, unknown])
 
-    async def _examine_in_time(self, needs_undo: bool) -> Findings:
+    async def _examine_in_time(self, is_excepted: Callable[[str], bool], needs_undo: bool) -> Findings:
         async with asyncio.timeout(EXAMINE_S_MAX):
-            return await self._client.examine_rights(self.prefix, needs_undo=needs_undo)
+            folders, is_all = await self._sample_folders(is_excepted)
+            found = await self._client.examine_rights(self.prefix, folders, needs_undo=needs_undo)
+        if is_all:
+            return found
+        untested = (
+            f"cannot tell whether the account may delete below every prefix in {self.url}: the test covers its top and"
+            f" at most {EXAMINED_FOLDERS_MAX} prefixes of its first {EXAMINED_KEYS_MAX:,} objects"
+        )
+        return replace(found, notes=[*found.notes, untested])
+
+    async def _sample_folders(self, is_excepted: Callable[[str], bool]) -> tuple[list[str], bool]:
+        """Return some longer prefixes that have objects, and whether these are all. Take note of the marks there."""
+        try:
+            page = await self._client.list_page(self.prefix, "", EXAMINED_KEYS_MAX)
+        except BucketError:  # The test of the rights says why.
+            return [], False
+        keys = [each.key for each in page.objects if each.key.endswith(f"/{MARK}")]
+        self.marked = [each.removesuffix(MARK) for each in keys if each != self.prefix + MARK][:EXAMINED_FOLDERS_MAX]
+        paths = [each.key.removeprefix(self.prefix) for each in page.objects if is_file(each)]
+        parents = {each.rpartition("/")[0] for each in paths if not is_excepted(each)}
+        folders = sorted(f"{self.prefix}{each}/" for each in parents if {"", ".", ".."}.isdisjoint(each.split("/")))
+        step = max(1, math.ceil(len(folders) / EXAMINED_FOLDERS_MAX))
+        return folders[::step], step == 1 and page.next_token is None
 
     def find_undo_problem(self) -> str:
         try:

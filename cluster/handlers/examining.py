@@ -21,6 +21,8 @@ class Findings:
     """What may keep the handler from cleaning, or could not be tested. `config check` adds the handler's name."""
     notes: Sequence[str] = ()
     """What even a correct configuration may be told, such as a right that its store has no way to test."""
+    marks: Sequence[bytes] = ()
+    """The marks that clusters have left in, above or below a place. The caller knows whose they are."""
 
 
 class ExaminingHandler(Handler):

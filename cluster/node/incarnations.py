@@ -47,7 +47,7 @@ def find_incarnation_to_start_with(loaded: LoadedSettings) -> int:
     Call this before the node locks its folder. It blocks.
     """
     settings = loaded.settings
-    identity = _read_identity(settings)
+    identity = read_identity(settings)
     if identity is None or not _may_be_founded_too_low(settings, identity):
         return settings.cluster.incarnation
     if objection := _find_objection(loaded):
@@ -61,7 +61,7 @@ def find_incarnation_to_start_with(loaded: LoadedSettings) -> int:
 def check_incarnation(loaded: LoadedSettings, *, warn: Callable[[str], None]) -> Iterator[Problem]:
     """Yield a problem if the node would refuse its data folder's incarnation, for `config check`. This blocks."""
     settings = loaded.settings
-    identity = _read_identity(settings)
+    identity = read_identity(settings)
     if identity is None or identity.incarnation >= settings.cluster.incarnation:
         return
     refusal = str(DataFolder(settings.node.data_dir).build_earlier_incarnation_error(identity))
@@ -71,7 +71,7 @@ def check_incarnation(loaded: LoadedSettings, *, warn: Callable[[str], None]) ->
         yield Problem("node.data_dir", refusal, _describe_objection(objection))
     else:
         for warning in list_incarnation_warnings(settings, identity):
-            warn(f"Warning: {warning}")
+            warn(warning)
 
 
 def list_incarnation_warnings(settings: NodeSettings, identity: NodeIdentity) -> list[str]:
@@ -107,7 +107,7 @@ def _is_unchanged_since(file: Path, unix_ms: int) -> bool:
     return changed_ns < unix_ms * NS_PER_MS
 
 
-def _read_identity(settings: NodeSettings) -> NodeIdentity | None:
+def read_identity(settings: NodeSettings) -> NodeIdentity | None:
     """Return the identity in the node's data folder, or None if there is none that this node could use."""
     folder = DataFolder(settings.node.data_dir)
     try:

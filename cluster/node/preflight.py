@@ -28,7 +28,7 @@ from garbagetruck.cluster.backup.storage_setup import (
 )
 from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores, to_config_problem
 from garbagetruck.cluster.cleanup.references.checks import check_places
-from garbagetruck.cluster.cleanup.references.rights import examine_places
+from garbagetruck.cluster.cleanup.references.rights import Claimant, examine_places
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.config.checks import (
     Problem,
@@ -48,7 +48,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError
-from garbagetruck.cluster.node.incarnations import check_incarnation
+from garbagetruck.cluster.node.incarnations import check_incarnation, read_identity
 from garbagetruck.cluster.node.ineffective import find_ineffective_grants, list_ineffective_settings
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import describe_handshake_error, load, run_test_handshake, trusts_any_ca_of
@@ -67,13 +67,19 @@ def check_configuration(
     warn: Callable[[str], None],
     on_fault: Callable[[], None] = lambda: None,
     on_untested: Callable[[], None] = lambda: None,
+    on_advice: Callable[[], None] = lambda: None,
 ) -> list[Problem]:
     """Run all checks on the configuration file at `path`, and return the problems.
 
     Warnings and notes are passed to `warn` as soon as they are found, because later checks may block for seconds.
     `on_fault` is called for each warning that is more than advice: a setting has no effect, or a handler may not work.
     `on_untested` is called for each note about something in a place that could not be tested.
+    `on_advice` is called for each other warning.
     """
+
+    def advise(warning: object) -> None:
+        warn(f"Warning: {warning}")
+        on_advice()
 
     def warn_of_fault(warning: object) -> None:
         warn(f"Warning: {warning}")
@@ -91,7 +97,7 @@ def check_configuration(
     for warning in (*_ineffective_warnings(loaded), *find_private_root_warnings(settings), *_mount_warnings(settings)):
         warn_of_fault(warning)
     for warning in (*loaded.warnings, *_handler_warnings(settings), *_duplicate_database_warnings(settings)):
-        warn(f"Warning: {warning}")
+        advise(warning)
     for silent in _describe_unreachable_members(settings):
         warn(f"Note: {silent}")
     problems = [*_check_files(settings)]
@@ -99,9 +105,9 @@ def check_configuration(
         problems += find_storage_access_problems(settings.storage)
     if not problems:
         for warning in (*history_warnings(settings.storage), *_grant_warnings(settings)):
-            warn(f"Warning: {warning}")
+            advise(warning)
     problems += [
-        *check_incarnation(loaded, warn=warn),
+        *check_incarnation(loaded, warn=advise),
         *_check_api_still_exposed(settings),
         *check_handlers(
             settings.handlers,
@@ -121,7 +127,8 @@ def _warn_of_places(
 ) -> None:
     """Report what would keep a node from cleaning a place. `problems` shows which handlers cannot be asked."""
     broken = {each.key.removeprefix("handlers.") for each in problems}
-    for key, found in examine_places(settings.handlers, settings.node.data_dir, broken):
+    claimant = Claimant(settings.cluster.id, settings.cluster.incarnation, is_new=read_identity(settings) is None)
+    for key, found in examine_places(settings.handlers, settings.node.data_dir, broken, claimant):
         for text in found.warnings:
             warn(Problem(key, text))
         for text in found.notes:

@@ -6,7 +6,7 @@ FORMAT: the mark is stored as JSON, so fields may only be added, with defaults.
 """
 
 import hmac
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -54,13 +54,20 @@ def _identify_founding(owner: Owner) -> str:
     return hmac.digest(owner.key, b"founding", "sha256").hex()[:16]
 
 
+def describe_evident_rival(stored: bytes, cluster_id: str, incarnation: int) -> str:
+    """Describe the rival that has left a mark, or return "". Without the key, another founding of this id is missed."""
+    return _describe_mark(stored, incarnation, lambda mark: mark.cluster_id == cluster_id)
+
+
 def _describe_rival(stored: bytes, owner: Owner) -> str:
+    return _describe_mark(stored, owner.incarnation, lambda mark: mark.founding == _identify_founding(owner))
+
+
+def _describe_mark(stored: bytes, incarnation: int, is_own: Callable[[_Mark], bool]) -> str:
     try:
         mark = msgspec.json.decode(stored, type=_Mark)
     except ValueError:
         return UNREADABLE
-    if mark.founding != _identify_founding(owner):
+    if not is_own(mark):
         return f"the cluster {mark.cluster_id[:CLUSTER_ID_CHARACTERS_MAX]!a} (founding {mark.founding[:16]!a})"
-    return (
-        f"a later restore of this cluster (number {mark.incarnation})" if mark.incarnation > owner.incarnation else ""
-    )
+    return f"a later restore of this cluster (number {mark.incarnation})" if mark.incarnation > incarnation else ""

@@ -83,7 +83,7 @@ def test_i19_files_follow_their_rows_also_after_the_loss_of_the_nodes_disk(shop)
 
     site.type("sudo systemctl stop garbagetruck && sudo find /var/lib/garbagetruck -mindepth 1 -delete")
     site.type("sudo sed -i s/production/production-2/ /etc/garbagetruck/node.toml")
-    shop.until_told("nothing is wrong", CHECK, "garbagetruck")  # the root counts as in use for ten more seconds
+    shop.until_told("a node would start", CHECK, "garbagetruck")  # the root counts as in use for ten more seconds
     site.follow("Start the node", page=PAGE, part=slice(1, None))
     site.type("sudo garbagetruck namespace set default --grace-min 0s --yes")
     shop.until_told("handler accept")

@@ -1,6 +1,6 @@
 """The requests of a survey to a container (see `handlers/bucket_store.py`)."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, aclosing
 
 from garbagetruck.base.object_stores import AZURE
@@ -52,10 +52,13 @@ class AzureClient:
     async def find_undo_problem(self, prefix: str) -> str:
         return await self._undo.find_problem(Location(self.bucket, f"{prefix}{PROBE_NAME}-survey"))
 
-    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
+    async def examine_rights(self, prefix: str, folders: Sequence[str], *, needs_undo: bool) -> Findings:
+        del folders
         found = await examine_containers(self._connection, {self.bucket: (prefix or "*",)})
-        untested = "write the place's record, and bring a blob back" if needs_undo else "write the place's record"
-        note = f"cannot tell whether the account may {untested}; `garbagetruck status` shows it after the first survey"
+        untested = "write the place's record, or delete below each prefix"
+        if needs_undo:
+            untested += ", or bring a blob back"
+        note = f"cannot tell whether the account may {untested}; `garbagetruck status` shows what fails"
         return Findings(warnings=[*found.problems, *found.warnings], notes=[note])
 
     async def read(self, key: str) -> bytes | None:

@@ -245,6 +245,9 @@ class FileHandler(GroupHandler, InspectingHandler):
         which inspect or remove a target, use other queues and share a thread.
         """
 
+    def get_retention(self, root_name: str) -> Retention:
+        return self._retentions[root_name]
+
     def has_trash(self, root_name: str) -> bool:
         return self._retentions[root_name].has_trash
 

@@ -8,8 +8,9 @@ All functions block. This module does not deal with the root itself, which `rehe
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import takewhile
 from pathlib import Path
 
 from garbagetruck.base.commands import format_inline
@@ -17,7 +18,10 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.examining import Findings
 from garbagetruck.cluster.handlers.file.permissions import describe_blocking_folder
+from garbagetruck.cluster.handlers.file.place_store import read_mark
+from garbagetruck.cluster.handlers.file.retention import Retention
 from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.undo import find_undo_problem
 from garbagetruck.survey.places.interface import MARK, RECORD
 
 WALK_S_MAX = 10.0
@@ -37,6 +41,8 @@ def examine_folder_place(root: str, inner: str, is_excepted: Callable[[str], boo
         walk = _Walk(place, is_excepted)
         walk.run()
         warnings += (_describe_folder(root, place, each) for each in walk.blocking[:FOLDERS_SHOWN_MAX])
+        above = takewhile(lambda each: each.stat().st_dev == place.stat().st_dev, place.parents)
+        marks = [*_read_marks((place, *above, *walk.marked))]
     except FileNotFoundError, NotADirectoryError:
         return Findings(warnings=[f"there is no folder {place}; create it, or correct `place`"])
     except OSError as error:
@@ -46,7 +52,30 @@ def examine_folder_place(root: str, inner: str, is_excepted: Callable[[str], boo
         warnings.append(f"the same holds for {counted(others, 'other folder')} in {place}")
     late = f"cannot tell whether every folder in {place} may be cleaned, because {WALK_S_MAX:g} s sufficed only for"
     notes = [] if walk.is_complete else [f"{late} {counted(walk.folders, 'folder')}"]
-    return Findings(warnings=warnings, notes=notes)
+    return Findings(warnings=warnings, notes=notes, marks=marks)
+
+
+def check_undo(root: str, retention: Retention) -> Iterator[str]:
+    """Yield why the root's trash would take no file now. The root's own check reports one that cannot be opened."""
+    with suppress(OSError), _open_folder(Path(root)) as descriptor:
+        if problem := find_undo_problem(root, descriptor, retention):
+            yield problem
+
+
+def _read_marks(folders: Iterable[Path]) -> Iterator[bytes]:
+    for folder in folders:
+        with suppress(OSError), _open_folder(folder) as descriptor:
+            if (mark := read_mark(descriptor)) is not None:
+                yield mark
+
+
+@contextmanager
+def _open_folder(folder: Path) -> Iterator[int]:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def _check_place_itself(root: str, place: Path) -> Iterator[str]:
@@ -93,6 +122,7 @@ class _Walk:
         self._until_s = 0.0
         self._waiting = [place]
         self.blocking: list[Path] = []
+        self.marked: list[Path] = []
         self.folders = 0
         self.is_complete = False
 
@@ -127,6 +157,8 @@ class _Walk:
                     self._note_subfolder(Path(entry))
                 elif entry.is_file(follow_symlinks=False):
                     has_files = True
+                    if entry.name == MARK:
+                        self.marked.append(folder)
                     has_guarded_files |= guards_owners and entry.stat(follow_symlinks=False).st_uid != user
         if has_folders and not has_files and folder != self._place:
             return True  # It only leads to other folders.

@@ -78,10 +78,10 @@ class FolderStore(FolderPlace):
     def read_marks(self, below: Iterable[str] = ()) -> dict[str, bytes]:
         """The folders above the place have absolute paths as their keys."""
         with _voiding(f"a {MARK} in or above {self.real}"):
-            found = {"": _read_mark(self._descriptor)}
+            found = {"": read_mark(self._descriptor)}
             for folder in (*self._list_folders_above(), *self.marked, *below):
                 with suppress(PermissionError, ForbiddenError), self._open_marked(folder) as descriptor:
-                    found[folder] = None if descriptor is None else _read_mark(descriptor)
+                    found[folder] = None if descriptor is None else read_mark(descriptor)
         return {folder: mark for folder, mark in found.items() if mark is not None}
 
     def write_mark(self, mark: bytes) -> None:
@@ -184,7 +184,7 @@ def _read(folder: int, name: str, bytes_max: int = -1) -> bytes | None:
         return file.read(bytes_max)
 
 
-def _read_mark(folder: int) -> bytes | None:
+def read_mark(folder: int) -> bytes | None:
     """A mark that this user may not read counts as damaged, and so as another cluster's."""
     try:
         return _read(folder, MARK, MARK_BYTES_MAX)

@@ -26,7 +26,10 @@ LOCK_WAIT_S = 1.0
 def find_undo_problem(root: str, folder: int, retention: Retention) -> str:
     """Return why a root's trash may take no file of a place now, or "". `folder` is any open folder in the root."""
     if not retention.has_trash:
-        return describe_missing_trash(root)
+        return (
+            f"a deletion could not be undone, because the handler has no trash in {root};"
+            ' give it one with `trash = "7d"`, or declare the place with `irreversible = true`'
+        )
     room = Room(retention.floor)
     room.update(os.fstatvfs(folder), 0)
     if room.is_below_minimum():
@@ -35,13 +38,6 @@ def find_undo_problem(root: str, folder: int, retention: Retention) -> str:
             " free some, as with `trash purge`, or lower the handler's `free_space_min`"
         )
     return ""
-
-
-def describe_missing_trash(root: str) -> str:
-    return (
-        f"a deletion could not be undone, because the handler has no trash in {root};"
-        ' give it one with `trash = "7d"`, or declare the place with `irreversible = true`'
-    )
 
 
 def list_trashed_files(root: int, owner: int | None, start: str) -> list[tuple[Entry, os.stat_result]]:

@@ -1,7 +1,7 @@
 """The requests of a survey to an S3 bucket (see `handlers/bucket_store.py`)."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import override
 from urllib.parse import parse_qsl, urlencode
@@ -66,14 +66,14 @@ class S3Client:
             await self._undo.require_rights(self.bucket, prefix)
         return problem
 
-    async def examine_rights(self, prefix: str, *, needs_undo: bool) -> Findings:
+    async def examine_rights(self, prefix: str, folders: Sequence[str], *, needs_undo: bool) -> Findings:
         """The tests expect refusals, so their connection repeats no request."""
         connection = StoreConnection(self._options, self._bundle)
         store = Store(connection, "version")
         check = RightsCheck(connection, store, Probes(connection, store, self._options), self._options)
         await connection.open()
         try:
-            await check.examine_place(self.bucket, prefix, needs_undo=needs_undo)
+            await check.examine_place(self.bucket, prefix, folders, needs_undo=needs_undo)
         finally:
             await connection.close()
         return Findings(warnings=check.warnings, notes=check.notes)

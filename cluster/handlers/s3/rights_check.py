@@ -11,7 +11,7 @@ Invariants:
 
 import asyncio
 import enum
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -31,6 +31,7 @@ TRIALS_S_MAX = 5.0
 
 _NO_UPLOAD = {"uploadId": "garbagetruck-probe"}
 _WRONG_CHECKSUM = {"Content-MD5": "AAAAAAAAAAAAAAAAAAAAAA=="}
+_DELETING = (Right.DELETE, Right.DELETE_VERSION)
 _NOTHING_GOES = "nothing is deleted there"
 _UNFINISHED = "cannot tell whether the account has every right"
 _CLEANUPS_FAIL = "cleanups and `erase` will fail"
@@ -103,8 +104,8 @@ class RightsCheck:
         except LookupError, ValueError:
             self.warnings.append(f"{_UNFINISHED}, because one of the store's answers is malformed")
 
-    async def examine_place(self, bucket: str, prefix: str, *, needs_undo: bool) -> None:
-        """Test the permissions that a place needs. A policy may give its prefix fewer than the handler's."""
+    async def examine_place(self, bucket: str, prefix: str, folders: Sequence[str], *, needs_undo: bool) -> None:
+        """Test the permissions that a place needs. A policy may give its prefix, or each of its folders, fewer."""
         key = make_probe_key(prefix)
         listing, _ = await self._ask_to_list(bucket, prefix)
         status, has_versions = await self._ask_versioning(bucket)
@@ -123,9 +124,24 @@ class RightsCheck:
             if not (self._store.is_minio and deletion is _Reply.DENIED):
                 trials.append(_Trial(Right.DELETE_VERSION, await self._ask_to_delete_version(bucket, key), no_undo))
         self._report_trials(f"{bucket}/{prefix}", trials)
+        if not any(each.reply is _Reply.DENIED and each.right in _DELETING for each in trials):
+            unclear = {each.right for each in trials if each.reply is _Reply.UNCLEAR}
+            tries = (self._try_folder(bucket, each, has_versions=may_have_markers) for each in folders)
+            for folder, tried in zip(folders, await asyncio.gather(*tries), strict=True):
+                news = [each for each in tried if each.reply is _Reply.DENIED or each.right not in unclear]
+                self._report_trials(f"{bucket}/{folder}", news)
         undo = Undo(self._connection, self._options)
         if needs_undo and status is not _Reply.DENIED and (problem := await undo.find_problem(bucket, prefix)):
             self.warnings.append(f"{problem}, or declare `irreversible = true`")
+
+    async def _try_folder(self, bucket: str, folder: str, *, has_versions: bool) -> list[_Trial]:
+        key = make_probe_key(folder)
+        deletion = await self._ask_to_delete_without_marker(bucket, key, has_versions=has_versions)
+        trials = [_Trial(Right.DELETE, deletion, _NOTHING_GOES)]
+        if has_versions and deletion is not _Reply.DENIED:
+            of_version = await self._ask_to_delete_version(bucket, key)
+            trials.append(_Trial(Right.DELETE_VERSION, of_version, "no deleted file could come back there"))
+        return trials
 
     async def _try_own_files(self, bucket: str, prefix: str) -> list[_Trial]:
         """Test the rights to the place's mark and record. Call this after a listing, which shows the store's kind."""

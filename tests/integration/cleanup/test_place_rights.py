@@ -1,6 +1,7 @@
 """`config check` names what keeps a node from cleaning a place, and changes nothing."""
 
 import asyncio
+import json
 import os
 import shutil
 import tempfile
@@ -12,6 +13,7 @@ from azure.storage.blob import ContainerClient
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
+from garbagetruck.cluster.handlers import bucket_store
 from garbagetruck.cluster.handlers.azure.listing import API_VERSION
 from garbagetruck.cluster.handlers.file import place_check
 from garbagetruck.cluster.handlers.file.trash import TRASH
@@ -157,6 +159,38 @@ def test_i17_unfinished_walk_is_no_all_clear(tmp_path, monkeypatch):
     assert UNTESTED in said
 
 
+def make_mark(cluster_id="staging", incarnation=1):
+    return json.dumps({"founding": "0123", "cluster_id": cluster_id, "incarnation": incarnation}).encode()
+
+
+@pytest.mark.parametrize(
+    ("folder", "mark", "expected", "verdict"),
+    [
+        (".", make_mark(), "the cluster 'staging' (founding '0123') has marked the place", FAULTY),
+        ("..", make_mark(), "the cluster 'staging'", FAULTY),
+        ("2026", make_mark(), "the cluster 'staging'", FAULTY),
+        (".", b"?", "a cluster whose mark cannot be read", FAULTY),
+        (".", make_mark("example", 2), "a later restore of this cluster", FAULTY),
+        (".", make_mark("example"), "the node has no data yet", UNTESTED),
+    ],
+)
+def test_i17_mark_of_another_cluster_is_named(tmp_path, folder, mark, expected, verdict):
+    site = Site(tmp_path)
+    site.upload("2026/a.jpg")
+    (site.media / folder / MARK).write_bytes(mark)
+    said = check(write_config(site, site.handlers()))
+    assert expected in said
+    assert verdict in said
+
+
+@pytest.mark.parametrize("irreversible", [False, True])
+def test_i17_disk_below_the_floor_is_named_if_the_place_needs_the_trash(tmp_path, irreversible):
+    site = Site(tmp_path)
+    handlers = site.handlers(irreversible=irreversible)
+    handlers["file"]["free_space_min"] = "99.9999%"
+    assert ("below the trash's floor" in check(write_config(site, handlers))) is not irreversible
+
+
 # -- buckets ----------------------------------------------------------------------------------------------------
 
 
@@ -166,16 +200,18 @@ def as_secrets(folder, values):
     return {name: {"file": str(folder / name)} for name in values}
 
 
-async def check_bucket(folder, bucket, denied="", below="photos/*"):
+async def check_bucket(folder, bucket, denied="", below="photos/*", **options):
     rules = [{"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}]
     if denied:
         rules.append({"Effect": "Deny", "Action": [denied], "Resource": [f"arn:aws:s3:::{bucket.name}/{below}"]})
     account = account_with(bucket, {"Version": "2012-10-17", "Statement": rules})
     site = Site(folder)
-    handlers = site.handlers(place=f"s3://{bucket.name}/photos/")
+    handlers = site.handlers(place=f"s3://{bucket.name}/photos/", **options)
     handlers["blobs"] = {"kind": "s3", "endpoint_url": bucket.url, "fence": "none", "buckets": {bucket.name: ["*"]}}
+    handlers["blobs"]["uploads"] = True
     handlers["blobs"]["credentials"] = as_secrets(folder, account)
-    await bucket.write("photos/a.jpg")
+    for each in ("a.jpg", "2025/b.jpg", "2026/01/c.jpg"):
+        await bucket.write(f"photos/{each}")
     await bucket.write(f"photos/{RECORD}")
     before = await bucket.versions()
     said = await asyncio.to_thread(check, write_config(site, handlers))
@@ -203,6 +239,35 @@ async def test_i17_right_that_a_place_lacks_is_named(tmp_path, minio_server, rig
         said = await check_bucket(tmp_path, bucket, right, below)
     assert f"references.media: {bucket.name}/photos/: the account lacks {right}, so " in said
     assert FAULTY in said
+
+
+@pytest.mark.parametrize("right", ["s3:DeleteObject", "s3:DeleteObjectVersion"])
+async def test_i17_right_that_a_prefix_with_objects_lacks_is_named(tmp_path, minio_server, right):
+    async with bucket_of(minio_server, versioned=True) as bucket:
+        said = await check_bucket(tmp_path, bucket, right, "photos/2026/*")
+    assert f"{bucket.name}/photos/2026/01/: the account lacks {right}, so " in said
+    assert FAULTY in said
+
+
+async def test_excepted_prefix_needs_no_right(tmp_path, minio_server):
+    async with bucket_of(minio_server, versioned=True) as bucket:
+        assert FINE in await check_bucket(tmp_path, bucket, "s3:DeleteObject", "photos/2026/*", **{"except": ["2026/"]})
+
+
+@pytest.mark.parametrize("limit", ["EXAMINED_KEYS_MAX", "EXAMINED_FOLDERS_MAX"])
+async def test_i17_untested_prefixes_are_no_all_clear(tmp_path, minio_server, monkeypatch, limit):
+    monkeypatch.setattr(bucket_store, limit, 1)
+    async with bucket_of(minio_server, versioned=True) as bucket:
+        said = await check_bucket(tmp_path, bucket)
+    assert "may delete below every prefix" in said
+    assert UNTESTED in said
+
+
+@pytest.mark.parametrize("folder", ["", "photos/", "photos/2025/"])
+async def test_i17_mark_of_another_cluster_in_a_bucket_is_named(tmp_path, minio_server, folder):
+    async with bucket_of(minio_server, versioned=True) as bucket:
+        await bucket.write(folder + MARK, make_mark())
+        assert "the cluster 'staging'" in await check_bucket(tmp_path, bucket)
 
 
 async def test_bucket_without_versions_has_no_undo(tmp_path, minio_server):

@@ -74,7 +74,7 @@ def test_grant_that_matches_no_store_is_a_warning(tmp_path):
         file.write(f'\ncleanups = ["file:{tmp_path}/real/a/", "{tmp_path}/link/", "s3://media/"]')
     warning, verdict = check(f"{RAFT} {CLIENTS} {ENFORCE}").splitlines()
     assert warning.startswith('Warning: me.cleanups: "s3://media/" allows nothing: it matches no store')
-    assert verdict == "n1.toml: nothing is wrong"
+    assert verdict == "n1.toml: a node would start, but see the warnings"
 
 
 def test_server_only_certificate_needs_client_one(tmp_path):
