@@ -418,8 +418,8 @@ if TYPE_CHECKING:
         """Protect an existing file, folder or object from deletion during the block, whichever program created it.
 
         Use the result in `with` or `async with`. A path inside a temporary folder protects that whole folder. A
-        permanent file needs no lease, and gets none. A ticket stays valid after the block, unless you call
-        `end_ticket`.
+        permanent file needs no lease, but an erasure of it waits for the block. A ticket stays valid after the block,
+        unless you call `end_ticket`.
 
         Args:
             path: A path, an object's URL, a ticket from `hand_over`, or the `Temporary` of another block.
