@@ -62,7 +62,7 @@ class WaitRow(NamedTuple):
 _NO_ROW = WaitRow("", EndedBy.PERSON)
 _BRAKE_REMEDY = (
     "If the holders are cut off, repair their network. If they are gone for good, and the brake is still engaged, end"
-    " it with `cleanup resume --release-brake`."
+    " it with `cleanup resume --release-brake --reason WHY`."
 )
 
 

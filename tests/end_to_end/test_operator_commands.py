@@ -277,7 +277,7 @@ def pauses(operator):
 def dead_letter(operator):
     operator.run("garbagetruck namespace set default --attempts-max 1", "mkfifo /srv/uploads/pipe")
     file = operator.abandon("pipe")
-    said = operator.until_told("1 dead letter;")
+    said = operator.until_told("has 1 dead letter")
     assert "pipe" in operator.follow(said, "cleanup list")
     operator.run("rm /srv/uploads/pipe && touch /srv/uploads/pipe")
     operator.follow(said, "cleanup retry")

@@ -38,7 +38,7 @@ def test_whatever_needs_an_operator_has_a_remedy():
 @pytest.mark.parametrize("command", sorted({each for wait in Wait for each in commands_in(wait.row.remedy)}))
 def test_remedy_is_a_command_that_exists(command):
     name, *flags = command.replace(" --", "|--").split("|")
-    assert set(flags) <= {flag for each in COMMANDS[name].params for flag in each.opts}
+    assert {each.split()[0] for each in flags} <= {flag for each in COMMANDS[name].params for flag in each.opts}
 
 
 def test_manual_has_each_reason_with_its_title_and_commands():
