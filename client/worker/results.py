@@ -39,7 +39,7 @@ def combine(first: object, second: object) -> object:
 
 def _list_numbers(result: object) -> list[int] | None:
     parts = result if isinstance(result, list | tuple) else [result]
-    numbers = [int(each) for each in parts if isinstance(each, Integral) and not isinstance(each, bool)]
+    numbers = [int(each) for each in parts if not isinstance(each, bool) and isinstance(each, Integral)]
     return numbers if len(numbers) == len(parts) else None
 
 

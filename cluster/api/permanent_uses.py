@@ -7,12 +7,12 @@ Invariants:
 
 import xxhash
 
+from garbagetruck.base.targets import TARGET_BYTES_MAX
 from garbagetruck.cluster.access.grants import LEASE
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.parsing import check_text
 from garbagetruck.cluster.machine.records.operations import AcquireLease
-from garbagetruck.cluster.machine.records.validation import TARGET_BYTES_MAX
 from garbagetruck.v1.temporary_pb2 import ReadingOffer
 
 
