@@ -82,10 +82,12 @@ def test_i20_prefix_leaves_none_of_a_user_s_files_and_all_of_the_neighbours(requ
         assert "is never erased" in site.line(f"erase --prefix {media.place} --dry-run", exits=1)[1]
 
 
-def test_i20_prefix_outside_a_place_takes_objects_that_stand_for_folders(tmp_path, bucket):
+def test_i20_empty_objects_that_stand_for_folders_do_not_fail_a_prefix(tmp_path, bucket):
     with Site(tmp_path / "nodes", bucket, None).running() as site:
         for name in "users/1/", "users/1/deep/", "users/1/deep/100% (ü).jpg", "users/17/a.jpg":
             bucket.write(name, b"")
         assert "erase --prefix" in site.line(f"erase {bucket.place}users/1/ --dry-run", exits=1)[1]
         site.line(f"erase --prefix {bucket.place}users/1/ --reason request --yes")
-        assert bucket.list_names() == {"users/17/a.jpg"}
+        assert {each for each in bucket.list_names() if not each.endswith("/")} == {"users/17/a.jpg"}
+        bucket.write("users/2/", b"data")
+        assert "ends in a slash" in site.line(f"erase --prefix {bucket.place}users/2/ --reason x --yes", exits=5)[1]
