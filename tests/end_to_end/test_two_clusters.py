@@ -96,9 +96,9 @@ def test_i1_a_namespace_changes_its_cluster(tmp_path):
                 for number, (_, each) in enumerate(waiting):
                     process(before, each, old.root / f"result-{number}")
                 until(lambda: not any(each.exists() for each, _ in waiting))
-                assert waiting[0][0].name in reader.run(*trash)
                 assert ((work / "notes").read_text(), work.lease.lost.is_set()) == ("in use", False)
             until(lambda: not work.path.exists())
+            assert work.path.name in reader.run(*trash)
             assert (old.root / "export").exists()
             assert reader.run(drain[0].replace("sleep 5", "break")).strip() == "false"
             old.line("lease release -n billing", timer)
