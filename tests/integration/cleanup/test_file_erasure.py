@@ -106,7 +106,7 @@ async def test_traces_count_copies_and_change_nothing(root, leader):
     await throw(leader, root, "a", "other")
     await throw(leader, root, "a/b", namespace="other")
     before = traces(root), contents(root)
-    assert await find(leader, "a/b") == Traces(trash_copies=3, foreign_copies=1)
+    assert await find(leader, "a/b") == Traces(trash_copies=3, has_trashed_file=True, foreign_copies=1)
     assert await find(leader, "a/misspelt") == Traces()
     assert await find(leader, "c") == Traces(exists=True, is_folder=True, trash_copies=1, is_only_within=True)
     assert (traces(root), contents(root)) == before
@@ -122,7 +122,7 @@ async def test_counting_stops_at_a_limit(root, leader, monkeypatch):
     monkeypatch.setattr(copies, "COUNTED_MAX", 2)
     for _ in range(3):
         await throw(leader, root, "42")
-    assert await find(leader, "42") == Traces(trash_copies=2, is_partial=True)
+    assert await find(leader, "42") == Traces(trash_copies=2, has_trashed_file=True, is_partial=True)
 
 
 async def test_the_api_reaches_traces_through_the_registry(root):
@@ -379,7 +379,7 @@ async def test_i20_an_unreadable_trash_is_no_success(public_root, monkeypatch, c
     with as_user(NODE):
         async with file_handler(public_root, trash="7d", directories=True) as leader:
             await throw(leader, public_root, "a", "b")
-            assert await find(leader, "a/b") == Traces(trash_copies=1)
+            assert await find(leader, "a/b") == Traces(trash_copies=1, has_trashed_file=True)
             (folder,) = public_root.glob(trash.TRASH + closed)
             folder.chmod(0)
             result = await erase(leader, "a/b")
@@ -457,7 +457,7 @@ async def test_only_changed_shards_are_listed_again(root, leader, monkeypatch):
     wait_for_a_new_timestamp()
     listings.clear()
     await throw(leader, root, "new")
-    assert await find(leader, "new") == Traces(trash_copies=1)
+    assert await find(leader, "new") == Traces(trash_copies=1, has_trashed_file=True)
     assert len(listings) == 1
 
 
@@ -468,7 +468,7 @@ async def test_i20_a_shard_settles_soon_only_if_its_times_are_fine(root, leader,
     listings = count_calls(monkeypatch, trash.Shard, "list_names")
     for now_s in (0.0, 0.1, 0.2):
         monkeypatch.setattr(trash_index, "time", SimpleNamespace(monotonic=lambda at_s=now_s: at_s))
-        assert await find(leader, "42") == Traces(trash_copies=1)
+        assert await find(leader, "42") == Traces(trash_copies=1, has_trashed_file=True)
     assert len(listings) == listed
 
 

@@ -73,7 +73,7 @@ async def test_i20_the_remnants_of_all_generations_go_and_those_of_neighbours_st
     others = sorted((tmp_path / "d").iterdir())
     await leave_remnant(leader, tmp_path, "d/x", *inside)
     await leave_remnant(leader, tmp_path, "d/x", *inside, erase=True, is_final=True)
-    assert await find(leader, "d/x") == Traces(trash_copies=2)
+    assert await find(leader, "d/x") == Traces(trash_copies=2, has_trashed_file=True)
     assert (await erase(leader, "d/x")).verdict is Verdict.DONE
     assert (readable(tmp_path), sorted((tmp_path / "d").iterdir())) == (["d/other"], others)
     assert await find(leader, "d/x") == Traces()
@@ -83,7 +83,10 @@ async def test_i20_the_remnants_of_all_generations_go_and_those_of_neighbours_st
 async def test_i20_a_path_within_remnants_goes_and_the_rest_stays(tmp_path, leader):
     await leave_remnant(leader, tmp_path, "x/s", "b", "c")
     await leave_remnant(leader, tmp_path, "x", "a", "s/b")
-    assert (await find(leader, "x/s/b"), await find(leader, "x/s/misspelt")) == (Traces(trash_copies=2), Traces())
+    assert (await find(leader, "x/s/b"), await find(leader, "x/s/misspelt")) == (
+        Traces(trash_copies=2, has_trashed_file=True),
+        Traces(),
+    )
     assert (await erase(leader, "x/s/b")).verdict is Verdict.DONE
     assert readable(tmp_path) == ["x/a", "x/s/c"]
 

@@ -24,4 +24,5 @@ async def test_plain_files_count_what_they_remove(tmp_path):
         HandlerSettings(name="file", kind="file", options={"roots": [str(tmp_path)], "directories": True})
     )
     for path, size in ("folder", 3), ("b", 5):
-        assert (await files.clean(SimpleNamespace(parameters={"path": path}))).removed_bytes == size
+        call = SimpleNamespace(parameters={"path": path}, only_if_empty=False)
+        assert (await files.clean(call)).removed_bytes == size
