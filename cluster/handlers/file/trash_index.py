@@ -194,7 +194,8 @@ class _Search:
             names = shard.list_names()
             digest = hashlib.blake2b(os.fsencode("/".join(names))).digest()
             if known is not None and known.names_digest == digest and not known.pathless:
-                by_path, pathless = known.by_path, known.pathless
+                by_path = known.by_path
+                pathless = known.pathless
             else:
                 by_path, pathless = _read_paths(shard, names, known)
         listing = _Listing(
