@@ -137,6 +137,10 @@ async def deliver_twice(world, random, number):
     first[1] = replace(plans[1], dies_after=STEPS[number])
     first[2] = replace(plans[2], stalls_before="insert", stalls_past_due_s=1.0)
     second[1:3] = [replace(each, begins_s=LIFE_S + 2.0) for each in second[1:3]]
+    # Whatever was drawn, one cleanup wins its race, and one confirmation wins after its lease has expired.
+    first[3] = replace(plans[3], stalls_before="confirm", stalls_past_due_s=LIFE_S)
+    first[4] = replace(plans[4], stalls_before="confirm", stalls_past_due_s=-GRACE_S / 2)
+    second[3:5] = [replace(each, dies_after="acquire") for each in plans[3:5]]
     one, other = await asyncio.gather(world.deliver(first), world.deliver(second))
     return [each | {"delivery": at} for at, events in enumerate((one, other)) for each in events]
 
