@@ -92,6 +92,9 @@ def describe_exact_thing(label: str) -> str:
 async def list_contents(call: Call, folder: Address, *, takes_itself: bool) -> Contents:
     """Return what is left below the folder. With `takes_itself`, a file that has the folder's path is erased, too."""
     if _is_kept_by_worker(call, folder):
+        if not takes_itself:
+            problem = f"the kept {folder.location} may be a file, and no node can see into a worker's root"
+            raise errors.invalid("prefix", f"{problem}; to erase it whatever it is, leave out the prefix's last slash")
         whole = Entry(folder.target, _build_thing_of_folder(folder), targets=(folder.target,))
         return Contents([whole, Entry(folder.location).stay(_describe_blindness(folder))])
     itself = await _search_itself(call, folder)
@@ -272,7 +275,7 @@ def _build_thing_of_folder(folder: Address) -> Thing:
 
 
 def _is_kept_by_worker(call: Call, folder: Address) -> bool:
-    """Return True for a kept folder in a worker's root. No node can empty it, so it is erased as a whole."""
+    """Return True for a kept path in a worker's root. No node can empty a folder there, so that is erased whole."""
     is_kept = call.node.machine.find_keep_of_target_ms(call.namespace, folder.target) is not None
     return is_kept and bool(folder.cleanup.host)
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors, places
+from garbagetruck.cluster.api import errors, owners, places
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import folders, leftovers, locations, plans
 from garbagetruck.cluster.api.erasing.folders import THINGS_MAX, Contents, Entry
@@ -83,7 +83,7 @@ def _resolve_folder(call: Call, given: Thing) -> Address | None:
 
 def _refuse_widening_parts(text: str) -> None:
     """Refuse a path such as `users/$ID/` if the id is empty or `..`, which would take the files of all users."""
-    path = text.removeprefix("file://")
+    path = owners.to_plain_location(text)
     below_start = dropwhile(lambda each: each in ("", ".", ".."), path.split("/"))
     if "//" in path or {".", ".."} & set(below_start):
         problem = f"{text!r} has a part that is empty, `.` or `..`, so it may cover more than you mean"

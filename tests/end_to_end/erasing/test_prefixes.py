@@ -124,6 +124,8 @@ def test_i1_a_prefix_is_never_shortened(uploads):
         uploads.write(path)
     for user in "", "ann/..", ".":
         uploads.run(f"erase --prefix {uploads.root}/short/{user}/ {FOR_REAL}", exits=1)
+    for user in "%2F", "ann/%2E%2E", "%2E":
+        uploads.run(f"erase {FOR_REAL} --prefix", f"file://{uploads.root}/short/{user}/", exits=1)
     for user in "ann#2", "ann?2":
         uploads.run(f"erase {FOR_REAL} --prefix", f"file://{uploads.root}/short/{user}/")
     assert uploads.list_copies("short/") == ["short/ann/a"]

@@ -102,7 +102,9 @@ async def test_what_cannot_be_listed_whole_is_refused(site, monkeypatch):
 
 async def test_a_kept_folder_in_a_worker_s_root_is_erased_whole_but_never_confirmed(site):
     await site.keep("job", {"handler": "scratch", "parameters": {"host": HOST, "path": "u/1"}})
-    whole, doubt = (await ask(site, "/scratch/u/1/", place={"root": "/scratch", "path": "u/1", "host": HOST})).entries
+    place = {"root": "/scratch", "path": "u/1", "host": HOST}
+    assert "may be a file" in await refuse(site, "/scratch/u/1/", place=place)  # I1: a slash never takes a file
+    whole, doubt = (await ask(site, "/scratch/u/1", place=place)).entries
     assert (await site.call("Erase", thing=whole.thing, reason="why")).erasure.state == WAITING
     assert "no node can list" in doubt.stays_because
 
