@@ -52,6 +52,9 @@ def has_deleted(result: object) -> bool:
     if isinstance(result, Integral):
         _require_zero(int(result))
         return False
+    if isinstance(result, tuple) and result == (None, None):
+        remedy = "return the result of `subprocess.run`, or nothing"
+        raise NoSuccessError("(None, None), as `communicate()` does even if its process has failed", remedy)
     if isinstance(result, list | tuple | set) and not _is_http_response(result):
         parts = [has_deleted(each) for each in result]  # Every part is checked.
         return any(parts)

@@ -8,7 +8,7 @@ import uuid
 from collections import namedtuple
 from concurrent.futures import Future
 from contextlib import suppress
-from subprocess import CompletedProcess
+from subprocess import CompletedProcess, Popen
 from types import SimpleNamespace
 
 import pytest
@@ -98,6 +98,8 @@ class Unprintable(Exception):
         (lambda task: [CompletedProcess([], 0), (None, 0)], "done"),
         (lambda task: [None, CompletedProcess([], 1)], "failed"),
         (lambda task: [None, OSError()], "failed"),
+        (lambda task: Popen(["false"]).communicate(), "failed"),
+        (lambda task: [None, None], "done"),
         (lambda task: namedtuple("Result", "ok")(ok=False), "failed"),  # noqa: PYI024
         (lambda task: [Future()], "failed"),
         (lambda task: map(print, "a"), "failed"),
