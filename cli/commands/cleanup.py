@@ -90,7 +90,7 @@ from garbagetruck.client import (
     Truck,
     Verdict,
 )
-from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
+from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceChanged, ResourceNotFound
 from garbagetruck.client.world import user_at_host
 
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
@@ -549,6 +549,8 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         confirm_change(invocation, danger, Change(verdict=Verdict.NOW, resources=[seen.name]), warns=True)
 
     async def end_grace(truck: Truck) -> None:
+        if not invocation.yes:
+            await _require_no_lease_since(truck, seen)
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
         with suppress(GarbageTruckError):  # only notes depend on this read; the grace is already ended
             story = await truck.resources.explain(resource)
@@ -567,6 +569,12 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} {effect}.")
     outcome = ", but it is not deleted" if why_it_stays else ""
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}{outcome}")
+
+
+async def _require_no_lease_since(truck: Truck, shown: Resource) -> None:
+    """Refuse a resource that a program may have written to while the prompt was open."""
+    if (await truck.resources.get(shown.name)).orphaned_ms != shown.orphaned_ms:
+        raise ResourceChanged(f"{shown.name} has been leased since it was shown; run the command again")
 
 
 def _describe_what_rows_protect(story: Story | None) -> str:

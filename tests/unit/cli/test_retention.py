@@ -1,5 +1,6 @@
 """Namespaces, their limits, `cleanup now` and several cleanups, over a real server."""
 
+import asyncio
 import json
 import shlex
 from functools import partial
@@ -158,3 +159,17 @@ async def test_bulk_unhold_leaves_other_holds(api):
     assert (await fields(api, "resource unhold --hold audit --prefix a/ --yes"))["resources"] == 2
     assert await output_of(api, "resource list --hold audit -o name") == "b/1\n"
     assert await output_of(api, "resource list --hold lawsuit -o name") == "a/3\n"
+
+
+async def test_i1_cleanup_now_spares_what_was_leased_during_its_prompt(api, monkeypatch):
+    def lease_again(*_, **__):
+        api.gateway.clock_ms += 1_000
+        asyncio.run_coroutine_threadsafe(unused(api, "a"), loop).result()
+
+    loop = asyncio.get_running_loop()
+    await output_of(api, "namespace set --grace-min 1h")
+    await unused(api, "a")
+    monkeypatch.setattr(flags, "can_prompt", lambda: True)
+    monkeypatch.setattr("typer.confirm", lease_again)
+    assert "has been leased since it was shown" in await output_of(api, "cleanup now a --reason why", 5)
+    assert not api.gateway.machine.resource("default", "a").grace_ended
