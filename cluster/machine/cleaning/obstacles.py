@@ -95,7 +95,8 @@ def first_lasting_obstacle(state: State, resource: Resource, until_ms: int) -> O
     found = find_obstacles(state, resource, sweep_behind=False)  # Previews ignore any backlog of expiries.
     for obstacle in found:
         ends_in_time = 0 < obstacle.ends_ms <= until_ms
-        if obstacle.kind not in PASSING and not ends_in_time:
+        is_reader = obstacle.kind is Wait.LEASE and resource.state is not ResourceState.LIVE  # It delays an erasure.
+        if is_reader or (obstacle.kind not in PASSING and not ends_in_time):
             return obstacle
     return None
 

@@ -55,6 +55,7 @@ def test_erasure_names_its_reader_and_predicts_no_time(log):
     end = log.machine.expected_end(log.resource())
     assert [each.kind for each in story.obstacles] == ["lease"]
     assert (end.kind, end.until_ms) == ("lease", 0)
+    assert log.machine.first_lasting_obstacle(log.resource(), log.at_ms + HOUR_MS).kind == "lease"
 
 
 def test_neighbour_delays_nothing(log):
