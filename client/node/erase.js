@@ -10,7 +10,7 @@ const { CALL, TEXT, check, checkOptions } = require("./arguments");
 const { GarbageTruckError, invalid } = require("./error");
 const { isObjectUrl } = require("./object_stores");
 const places = require("./places");
-const { renamedTo, textOf } = require("./temporary");
+const { savedAs, textOf } = require("./temporary");
 
 const TIMEOUT_MS_DEFAULT = 30_000;
 /** The least time that a call gets for its answer, also at the end of the timeout. */
@@ -85,8 +85,8 @@ function isErasure(thing) {
  * @returns {string}
  */
 function textOfThing(thing) {
-  const newPath = renamedTo(thing);
-  if (newPath) throw invalid("thing", `keepAs has renamed it; to erase it, pass ${JSON.stringify(newPath)}`);
+  const newPath = savedAs(thing);
+  if (newPath) throw invalid("thing", `keepAs has saved it under another name; to erase it, pass ${JSON.stringify(newPath)}`);
   return check("thing", textOf(thing), THING);
 }
 

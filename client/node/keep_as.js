@@ -5,7 +5,8 @@
 //    keep waits for the copy, which may find no room or no folder there.
 // 2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
 //    `tempFile`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
-// 3. After a copy, the cluster records that the source needs no trash, where it would outlive an erasure of the copy.
+// 3. Before a copy gets its name, the cluster records that the source needs no trash, where it would outlive an erasure
+//    of the copy.
 //
 // Whatever has not got its name yet has a lease, so nothing else is left. A result never is a hard link, because a
 // program that writes to the temporary name would then change the kept file.
@@ -169,8 +170,8 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(block, file, source, destination, mode);
       await record?.();
-      await rename(block, file, place);
-      return await noteCopy(leasing, block, place, timeoutMs); // only now, so that a failed copy costs the source no undo
+      await noteCopy(leasing, block, place, timeoutMs); // only now, so that a failed copy costs the source no undo
+      return await rename(block, file, place);
     } finally {
       if (inner.place) await fs.unlink(locationOf(inner.place)).catch(() => {}); // a failed copy may fill the disk
       await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
@@ -237,6 +238,7 @@ async function rename(block, result, place, renamedTo) {
     if (error.code === "EXDEV") throw otherMount(result, destination);
     throw error.code === "ENOTEMPTY" ? taken(destination) : error;
   });
+  block.savedAs = destination;
   if (renamedTo) Object.assign(block, { renamedTo, isKeptAs: Boolean(place.root) });
   if (isReadOnly) await fs.chmod(destination, own.mode);
   await block.leasing.thread.run("syncParents", [destination]);

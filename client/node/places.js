@@ -7,7 +7,7 @@ const { existsSync } = require("node:fs");
 const fs = require("node:fs/promises");
 const os = require("node:os");
 const path = require("node:path");
-const { fileURLToPath } = require("node:url");
+const querystring = require("node:querystring");
 const { invalid } = require("./error");
 const { HOST_FILE, machineOf } = require("./host");
 const { isOnSameMount, isSameFile, nfsTest, viewsOf } = require("./mounts");
@@ -55,8 +55,10 @@ async function nearest(file) {
 /** The URL of an object, or the absolute path with its links and `..`, which `path.resolve` would misread. */
 function asTyped(text, field) {
   if (isObjectUrl(text)) return text;
-  // A file has no query or fragment, and cutting one off would leave the path of another file.
-  if (text.startsWith("file:///")) return fileURLToPath(text.replace(/[?#\\]/g, encodeURIComponent));
+  // Only the escapes are decoded. A URL parser would cut off a query or a space, and fold a `..` that follows a link.
+  if (text.startsWith("file:///")) {
+    return querystring.unescape(text.slice(process.platform === "win32" ? "file:///".length : "file://".length));
+  }
   if (text.includes("://") || isCollapsedUrl(text)) {
     const [shown] = text.split("?"); // a query may be a signature
     const remedy = adviseOnUrl(text) || "give one of those";

@@ -89,6 +89,8 @@ class Block {
   place;
   ticket;
   renamedTo;
+  /** Where `keepAs` has saved the thing, by a rename or a copy. */
+  savedAs;
   /** This block has made the thing, and has neither kept it nor handed it over. */
   mayRename = false;
   /** The fallback thing that this thing is, or lies in. `fallbackThings` also has those on the way to the thing. */
@@ -344,10 +346,10 @@ class Block {
 }
 
 /**
- * Where `keepAs` has renamed a `Temporary` to. Undefined for any other value.
+ * Where `keepAs` has saved a `Temporary`. Undefined for any other value.
  * @type {(given: unknown) => string | undefined}
  */
-let renamedTo;
+let savedAs;
 
 /** What a body gets. */
 class Temporary {
@@ -358,7 +360,7 @@ class Temporary {
   }
 
   static {
-    renamedTo = (given) => (given instanceof Temporary ? given.#block.renamedTo : undefined);
+    savedAs = (given) => (given instanceof Temporary ? given.#block.savedAs : undefined);
   }
 
   get path() {
@@ -475,4 +477,4 @@ function temporaryCalls(borrow) {
   return { tempDir, tempFile, use };
 }
 
-module.exports = { renamedTo, temporaryCalls, textOf };
+module.exports = { savedAs, temporaryCalls, textOf };

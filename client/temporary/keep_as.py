@@ -6,7 +6,8 @@
 2. The source is renamed if this block created it on the destination's mount, and nobody else uses it. Any other file is
    copied into a `temp_file`, which is then renamed. A file that the program opened with `use` is always copied, because
    somebody without a lease may still rely on it, through a grace or a `keep_if` check.
-3. After a copy, the cluster records that the source needs no trash, where it would outlive an erasure of the copy.
+3. Before a copy gets its name, the cluster records that the source needs no trash, where it would outlive an erasure
+   of the copy.
 
 A source that is being erased is refused in step 1, because it would outlive its erasure under the new name (I20).
 
@@ -127,7 +128,7 @@ class KeepAs:
         if is_folder:
             await links.refuse_link_to_temporary(block, "keep_as", self.timeout)
         if not is_same_mount:
-            return await self._save_copy(source, root)
+            return await self._copy_and_rename_to_destination(source, root)
         await self._record_and_verify_keep()
         if is_alone:
             on_disk = block.runner.run_on_disk
@@ -136,7 +137,7 @@ class KeepAs:
             return await self._rename_and_fsync(source, self._record_rename)
         if is_folder:
             raise _build_shared_folder_error(source)
-        return await self._save_copy(source, None)
+        return await self._copy_and_rename_to_destination(source, None)
 
     async def _is_sole_user(self) -> bool:
         """Return True if the block created the source, and the cluster confirms that nobody else uses it.
@@ -178,11 +179,6 @@ class KeepAs:
     def _record_rename(self) -> None:
         self.call.renamed_to = places.to_local_path(self.destination)
         self.block.is_kept_as = bool(self.destination.root)
-
-    async def _save_copy(self, source: Path, far_root: str | None) -> None:
-        """Save a copy. The source loses its undo only once that is on the disk, and where `erase` can reach it."""
-        await self._copy_and_rename_to_destination(source, far_root)
-        await self._note_copy(self.block)
 
     async def _note_copy(self, block: BlockState) -> None:
         """Have the block's file skip the trash. A failure is only logged, because the job's result matters more."""
@@ -226,6 +222,7 @@ class KeepAs:
                     await on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
                         await self._record_and_verify_keep()
+                    await self._note_copy(self.block)  # only now, so that a failed copy costs the source no undo
                     return await self._rename_and_fsync(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))

@@ -18,6 +18,7 @@ from copy import copy
 from functools import cache
 from itertools import count
 from pathlib import Path
+lazy from urllib.parse import quote
 lazy from urllib.request import url2pathname
 
 from garbagetruck.base import mounts, nfs, pods
@@ -67,8 +68,8 @@ def parse_location(location: object, field: str) -> str:
     if text.startswith(URL_STARTS):
         return text
     if text.startswith("file:///"):
-        # A file has no query or fragment, and cutting one off would leave the path of another file.
-        text = url2pathname(text.removeprefix("file://").replace("?", "%3F").replace("#", "%23"))
+        # Only the escapes are decoded. Cutting off a query, a fragment or a space would leave another file's path.
+        text = url2pathname(quote(text.removeprefix("file:"), safe="/:%", errors="surrogateescape"))
     elif "://" in text or is_object_target(text):  # A URL looks like a target once `Path` has dropped a slash.
         shown = text.partition("?")[0]  # A query may be a signature.
         remedy = advise_on_url(text) or "give one of those"

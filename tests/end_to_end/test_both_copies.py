@@ -1,6 +1,7 @@
 """The source of a `keep_as` copy skips the trash, in Python and in Node.js, so that an erasure leaves nothing (I20)."""
 
 import itertools
+import signal
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import pytest
 from tests.end_to_end.apps import refuses
 from tests.end_to_end.client_drivers import Failed
 from tests.integration.temporary.support import goes, node_of
+from tests.support.waiting import until
 
 SECRET = "the passport of user 17"
 
@@ -51,12 +53,36 @@ def test_i20_copy_that_a_killed_program_leaves_skips_the_trash(site, new_app, mo
 
 
 @pytest.mark.long
-def test_file_url_is_not_cut_short(site):
-    for name in "a", "a#2", "a?2":
+def test_i20_source_skips_the_trash_if_its_program_is_killed_after_the_rename(site, new_app, monkeypatch):
+    """The program is killed one step later each time, until it has saved its result."""
+    monkeypatch.setenv("GARBAGETRUCK_DIR", str(site.root))
+    ticket, source = upload(site, SECRET)
+    for step in itertools.count():
+        with new_app() as doomed, suppress(Failed), doomed.use(ticket, ttl=2) as received:
+            doomed.kill_at(step)
+            received.keep_as(site.root / "result")
+        if (site.root / "result").exists():
+            break
+    assert doomed.process.returncode == -signal.SIGKILL
+    with site.truck.use(ticket) as received:
+        received.end_ticket()
+    goes(source)
+    until(lambda: copies_in(site.root) == [site.root / "result"])
+
+
+@pytest.mark.long
+def test_i1_file_url_means_the_same_file_as_its_path(site):
+    (site.root / "deep/sub").mkdir(parents=True)
+    (site.root / "link").symlink_to("deep/sub")
+    names = {each: each for each in ("a#2", "a?2", "a ", "a\\b")} | {"a%20b": "a b", "link/../a": "deep/a"}
+    for name in "a", *names.values():
         (site.root / name).write_text(name)
-    for name in "a#2", "a?2":
-        with site.app.use(f"file://{site.root}/{name}") as file:
-            assert file.path.name == name
+    for typed, name in names.items():
+        with site.app.use(f"file://{site.root}/{typed}") as file:
+            assert file.path.read_text() == name
+    with site.app.temp_file(site.root) as file, suppress(Failed):
+        file.keep_as(f"file://{site.root}/a\t")
+    assert (site.root / "a").read_text() == "a"
 
 
 def test_i20_only_the_source_of_a_saved_copy_skips_the_trash(site, tmp_path):

@@ -222,16 +222,18 @@ def test_i1_open_block_finishes_first_and_a_ticket_does_not_delay(run, node, adm
 
 @pytest.mark.long
 def test_file_that_is_not_meant_stays(run, node, folder, tmp_path):
-    """The first is in a copy of the root, the second has been renamed, and the caller may not erase the third."""
+    """The first is in a copy of the root, two were saved by keepAs, and the caller may not erase the last."""
     (real := folder / "a").write_text("in use")
     copy = shutil.copytree(node.files, tmp_path / "copy")
     body = """
         say((await outcome(erase(given.copied, { reason }))).message);
         const renamed = await tempFile(given.folder, (file) => file.keepAs(`${given.folder}/b`).then(() => file));
         say((await outcome(erase(renamed, { reason }))).message);
+        const saved = await use(`${given.folder}/a`, (file) => file.keepAs(`${given.folder}/b`).then(() => file));
+        say((await outcome(erase(saved, { reason }))).message);
     """
-    copied, renamed = run(body, node.api, "admin", folder=folder, copied=copy / folder.name / "a")
+    copied, *saved = run(body, node.api, "admin", folder=folder, copied=copy / folder.name / "a")
     assert "is only a copy of the nodes' root" in copied
-    assert renamed.endswith(f'to erase it, pass "{folder}/b"')
+    assert [each.endswith(f'to erase it, pass "{folder}/b"') for each in saved] == [True, True]
     assert run(ERASE, node.api, "app", thing=real)[0]["reason"] == "PERMISSION_DENIED"
     assert contents(folder) == [real, folder / "b"]
