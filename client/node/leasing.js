@@ -315,6 +315,7 @@ class Leasing {
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket, drawn });
         const meetsErasure = found.reading && !(await this.#takeOffer(block, found.reading));
         if (meetsErasure && looks < LOOK_UPS_MAX) continue; // the next look throws, unless only a part is being erased
+        if (found.reading) await this.#requireStillThere(block, place, asked);
         if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
         return place;
       } catch (error) {
@@ -337,6 +338,17 @@ class Leasing {
       if (!(error instanceof GarbageTruckError)) throw error;
       return !isBeingErased(error);
     }
+  }
+
+  /** Throw if an erasure has taken a permanent thing between its lookup and the lease of its reader (I17). */
+  async #requireStillThere(block, place, asked) {
+    if (await places.isMissing(place)) {
+      throw new GarbageTruckError("refused", `${places.locationOf(place)} was removed`, { reason: "GONE" });
+    }
+    if (!block.readings.length || !places.isInBucket(place)) return;
+    await this.#step(block, () => this.call("FindOwner", { place: asked, ticket: block.ticket })).catch((error) => {
+      if (!isBeingErased(error)) throw error; // an erasure that is marked now waits for the lease
+    });
   }
 
   /** Whether another block relies on a lease of this thing, or of a folder above it. */

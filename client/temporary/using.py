@@ -15,11 +15,12 @@ from functools import partial
 from pathlib import Path
 
 from garbagetruck.base.roots import DRAWN_NAME, TICKET_PREFIX
-from garbagetruck.client.connection.failures import NO_ANSWER
+from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
 from garbagetruck.client.errors import (
     Gone,
     LeaseLost,
     PreconditionFailed,
+    Refused,
     ResourceBeingCleaned,
     ResourceNotFound,
     invalid,
@@ -129,9 +130,23 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
                 is_before_erasure = await reading.take_offer(block, held, found.reading)
                 if retries_left and not is_before_erasure:
                     continue  # The next lookup raises, unless the erasure takes only a part of this folder.
-            if found.ticket_was_used:
-                logger.warning("the ticket of %s %s", location, USED_BEFORE)
-            return
+            break
+    if found.HasField("reading"):
+        await _require_still_there(block, held, asked)
+    if found.ticket_was_used:
+        logger.warning("the ticket of %s %s", location, USED_BEFORE)
+
+
+async def _require_still_there(block: BlockState, held: Held, asked: Place | None) -> None:
+    """Raise `Gone` if an erasure has taken a permanent thing between its lookup and the lease of its reader (I17)."""
+    if places.is_missing(held.place):
+        raise Gone(f"{places.format_path_or_url(held.place)} was removed")
+    if held.reading and places.is_in_bucket(held.place):
+        try:
+            await block.runner.run(block.leasing.find_owner(asked, block.ticket))
+        except Refused as error:
+            if not is_being_erased(error):  # An erasure that is marked now waits for the lease.
+                raise
 
 
 def _describe_absence(location: str) -> str:

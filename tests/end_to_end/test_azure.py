@@ -19,6 +19,7 @@ from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_nod
 from tests.cluster_fixtures.local import ready_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.apps import refuses
+from tests.end_to_end.table.proxy import Proxy
 from tests.integration.cleanup.azure_server import AzuriteServer
 from tests.integration.temporary.support import NODE
 from tests.support.references import PHOTOS, create_database, postgres_server
@@ -205,6 +206,17 @@ def test_i20_erase_leaves_neither_the_blob_nor_its_snapshots(site, app, standing
     site.media.get_blob_client(key).create_snapshot()
     app.erase(f"az://media/{key}", reason="request 4711")
     assert [*site.media.list_blobs(name_starts_with=key, include=["snapshots"], response_format="xml")] == []
+
+
+@pytest.mark.long
+def test_i17_reader_learns_of_an_erasure_that_has_ended_just_before_its_lease(site, new_app, monkeypatch, variables):
+    url = f"az://media/{write(site, f'tmp/{uuid.uuid4()}')}"
+    proxy = Proxy(site.api)
+    proxy.before["Acquire"] = lambda: site.admin.erase(url, reason="request 4711")
+    with proxy.serving() as address, new_app() as reader:
+        monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", address)
+        refuses("^GONE", reader.use, url)
+    assert not proxy.before
 
 
 @pytest.mark.long

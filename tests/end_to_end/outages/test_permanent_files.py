@@ -57,6 +57,13 @@ def test_i20_erasure_waits_for_the_reader_of_an_untracked_file_or_its_folder(app
     assert not list_readings(admin)
 
 
+def test_i17_reader_learns_of_an_erasure_that_has_ended_just_before_its_lease(app, proxy, admin, kept):
+    proxy.before["Acquire"] = lambda: admin.erase(kept, reason=REASON)
+    refuses("^GONE", app.use, kept)
+    assert not proxy.before
+    until(lambda: not list_readings(admin))
+
+
 def test_reader_hinders_neither_keep_as_nor_a_lease_with_a_cleanup(app, admin, kept):
     with app.use(kept):
         with admin.temp_file() as new:

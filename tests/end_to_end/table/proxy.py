@@ -23,6 +23,8 @@ class Proxy(grpc.GenericRpcHandler):
         self.outage_reason = "NO_LEADER"
         self.retry_after_s = 60
         """That is beyond every deadline, so in an "outage" the client gives up as if it had waited for that."""
+        self.before = {}
+        """By method, a function that runs once, before the next such call is passed on."""
         self._unanswered = []
 
     @contextmanager
@@ -55,6 +57,7 @@ class Proxy(grpc.GenericRpcHandler):
         def forward(request, context):
             method = details.method.rpartition("/")[2]
             self.asked.append(method)
+            self.before.pop(method, lambda: None)()
             if self.fault == "silence":
                 self._stay_silent(context)
             key = method in WRITES and _request_id(details.method, request)
