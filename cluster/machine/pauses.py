@@ -55,6 +55,7 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
         return Refused(Reason.NOT_PAUSED, f"cleanups of the cluster are not paused{advice}", "namespace")
     if state.cleanups_paused:
         state.cleanups_paused = False
+        state.resume_count += 1
         state.cleanups_pause_reason = ""
         lost_writes.on_cleanups_resumed(state)
         digests.clear_digest_mismatches(state)

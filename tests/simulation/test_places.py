@@ -3,6 +3,7 @@
 import pytest
 
 from garbagetruck.chaos.mutants.patch import temporary_patch
+from tests.simulation.places.faults import Faults
 from tests.simulation.places.mutants import MUTANTS
 from tests.simulation.places.run import Run
 from tests.support.sizes import sized
@@ -38,3 +39,7 @@ def test_mutant_breaks_its_own_rule(name):
 
 def test_each_rule_has_a_mutant():
     assert {each.rule for each in MUTANTS.values()} == set(range(2, 11))
+
+
+def test_i19_survey_comes_first_after_the_briefest_pause():
+    assert not Run(1, [Faults.pause_for_no_time] * 3).play().failures

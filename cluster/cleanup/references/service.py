@@ -18,7 +18,6 @@ from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import naming, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.links import trace_route
-from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places, list_declarations
 from garbagetruck.cluster.cleanup.references.questions import Questions
 from garbagetruck.cluster.cleanup.references.surveyor import Context, Surveyor
@@ -69,7 +68,6 @@ class NodeReferences(ApplyListener):
             registry=registry,
             run_job=run_job,
             boottime_ns=boottime_ns,
-            pauses=Pauses(machine),
             counts=Counter(),
         )
         self.surveyors = Surveyors(self.places, context, Questions(machine, run_job, run_blocking), leads)

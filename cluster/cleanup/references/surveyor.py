@@ -25,7 +25,6 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, Propos
 from garbagetruck.cluster.cleanup.references import jobs, naming, rulings, schedule
 from garbagetruck.cluster.cleanup.references.child import JobError, RunJob
 from garbagetruck.cluster.cleanup.references.handover import Handover
-from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.plans import Plan, build_owner
 from garbagetruck.cluster.cleanup.references.rulings import NEXT_SURVEY, Course, Ruling
 from garbagetruck.cluster.cleanup.references.tracked import Life, Tracked, find_tracked, get_life, is_made_by_survey
@@ -59,7 +58,6 @@ class Context:
     registry: HandlerRegistry
     run_job: RunJob
     boottime_ns: Callable[[], int]
-    pauses: Pauses
     counts: Counter[tuple[str, str]]
     """How many files were held, handed over and brought back, by the place's target and that word."""
 
@@ -71,7 +69,7 @@ class _Last:
     report: Report
     lives: dict[ResourceKey, Life]
     pauses: object
-    """What `Pauses.describe` returned before it began."""
+    """What `Surveyor._describe_pauses` returned before it began."""
     namespaces: tuple[str, ...]
     ended_ns: int
 
@@ -97,7 +95,7 @@ class Surveyor:
     def next_ms(self) -> int:
         """When the next survey is due, in cluster time. That is at once after an operator's word, or after a pause."""
         last = self._last
-        is_after_pause = last is not None and last.pauses != self._context.pauses.describe(last.namespaces)
+        is_after_pause = last is not None and last.pauses != self._describe_pauses(last.namespaces)
         return 0 if is_after_pause or self._operators_word != self._read_operators_word() else self._next_ms
 
     @property
@@ -144,7 +142,13 @@ class Surveyor:
         if max(real_ms, self._ledger.clock_ms() - summary.ended_ms) > schedule.find_fresh_ms(self._interval_ms):
             return False
         is_last = read_summary(self._machine.surveys_of(self.plan.target).summary) == summary
-        return is_last and last.pauses == self._context.pauses.describe(last.namespaces)
+        return is_last and last.pauses == self._describe_pauses(last.namespaces)
+
+    def _describe_pauses(self, namespaces: tuple[str, ...]) -> object:
+        """Return a value that changes with each pause and its end. A namespace gets a new revision with both."""
+        machine = self._machine
+        revisions = [each and each.revision for each in map(machine.namespace, namespaces)]
+        return machine.cleanups_paused, machine.resume_count, revisions
 
     def _read_operators_word(self) -> object:
         known = self._machine.surveys_of(self.plan.target)
@@ -200,7 +204,7 @@ class Surveyor:
         began_ns = time.monotonic_ns()
         tracked = await find_tracked(target, self._machine, self._ledger)
         namespaces = tuple({self.plan.policy.namespace, *(namespace for namespace, _ in tracked.lives)})
-        pauses = self._context.pauses.describe(namespaces)
+        pauses = self._describe_pauses(namespaces)
         order = self._build_order(began_ms, tracked)
         report = await self._context.run_job(partial(jobs.take_round, self.plan.describe(), order, began_ns))
         if isinstance(report, RivalError):

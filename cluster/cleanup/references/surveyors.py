@@ -42,7 +42,6 @@ class Surveyors:
 
     def find(self, key: PlaceKey) -> Surveyor | None:
         """Return the surveyor if this node leads, and this is the first declaration of a place that has a plan."""
-        self._context.pauses.look()
         place = self.places.find_declared(key)
         if not self._leads():
             self._by_target.clear()

@@ -31,5 +31,10 @@ class SettingQueries(StateReader):
         return self._state.cleanups_paused
 
     @property
+    def resume_count(self) -> int:
+        """A number that grows when a pause of the whole cluster ends. It differs between nodes."""
+        return self._state.resume_count
+
+    @property
     def cleanups_pause_reason(self) -> str:
         return self._state.cleanups_pause_reason

@@ -213,6 +213,8 @@ class State:
 
         They are returned with the entry's result, and are not part of the replicated state.
         """
+        self.resume_count = 0
+        """How many ends of a pause of the whole cluster this node has applied. It is not replicated either."""
         self._create_empty_indexes()
 
     def _declare_tables(self, digest: DigestSum) -> None:

@@ -53,13 +53,16 @@ class Faults:
         self._cluster.leader.process.kill()
         self._cluster.elect()
 
-    def pause(self):
+    def pause(self, pause_s_max=WINDOW_S / 4):
         log = self._cluster.log
         yield "any deletion"
         self._cluster.write(PauseCleanups(log.at_ms, "", "", "ops", "a look"))
-        yield self._chance.uniform(0, WINDOW_S / 4)
+        yield self._chance.uniform(0, pause_s_max)
         self._cluster.write(ResumeCleanups(log.at_ms, "", "", "ops", ""))
         self._oracle.resumed_s = self._site.now_s
+
+    def pause_for_no_time(self):
+        return self.pause(0)
 
     # -- The place ----------------------------------------------------------------------------------------------------
 

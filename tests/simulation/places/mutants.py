@@ -4,7 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from garbagetruck.cluster.cleanup.references import gate, pauses, places
+from garbagetruck.cluster.cleanup.references import gate, places, surveyor
 from garbagetruck.survey.errors import SurveyError
 from garbagetruck.survey.rounds import judging, ownership, running, surprises, windows
 from garbagetruck.survey.rounds.record import Record
@@ -79,7 +79,7 @@ def a_recovery_goes_unnoticed(patch):
 
 @mutant(5, "the end of a pause", Faults.pause, Faults.pause, Faults.pause)
 def a_pause_needs_no_survey(patch):
-    patch.setattr(pauses.Pauses, "describe", lambda *_: None)
+    patch.setattr(surveyor.Surveyor, "_describe_pauses", lambda *_: None)
 
 
 @mutant(6, "nobody has approved", Faults.empty_table)
