@@ -131,6 +131,8 @@ async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None
                 if retries_left and not is_before_erasure:
                     continue  # The next lookup raises, unless the erasure takes only a part of this folder.
             break
+    else:
+        raise AssertionError("the last attempt must raise or succeed")
     if found.HasField("reading"):
         await _require_still_there(block, held, asked)
     if found.ticket_was_used:
