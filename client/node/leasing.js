@@ -21,6 +21,7 @@ const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the ac
 const WARNINGS_REMEMBERED_MAX = 1024;
 const RETRY_MS_MAX = 1000;
 const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
+const LIMITS = /^(QUOTA_EXCEEDED|(MEMORY|STORAGE)_LOW)$/;
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
@@ -368,9 +369,13 @@ class Leasing {
     for (const isLast of [false, true]) {
       let entry;
       const open = () => {
+        const joinsOtherBlock = this.#sessions.has(ttlMs);
         entry = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
         entry.blocks.add(block);
-        return entry.opened;
+        if (!(fields.ticket && joinsOtherBlock)) return entry.opened;
+        // A ticket passes these limits, but only in its own request.
+        const openAgain = () => this.thread.inBackground(open);
+        return entry.opened.catch((error) => (LIMITS.test(error.reason) ? openAgain() : Promise.reject(error)));
       };
       try {
         const session = await this.#step(block, open);
