@@ -86,7 +86,7 @@ function isErasure(thing) {
  */
 function textOfThing(thing) {
   const newPath = savedAs(thing);
-  if (newPath) throw invalid("thing", `keepAs has saved it under another name; to erase it, pass ${JSON.stringify(newPath)}`);
+  if (newPath) throw invalid("thing", `keepAs has saved it elsewhere; to erase it, pass ${JSON.stringify(newPath)}`);
   return check("thing", textOf(thing), THING);
 }
 
