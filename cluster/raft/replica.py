@@ -543,6 +543,7 @@ class Engine:
         self._loop = loop
         self._timer_ns = monotonic_ns()
         """The time for which the timer of the next turn is set."""
+        self._turned_ns = self._timer_ns
         self._turn_due = self._advance_due = False
         self.vitals = Vitals()
         self._checked = 0
@@ -648,7 +649,7 @@ class Engine:
             self.journal.writer.start(thread_factory, f"journal-{self._identity.node_id}")
             await self.peering.start(network)
             on_open()  # this must precede the first tick, which may already deliver entries to the main loop
-            self._timer_ns = self._monotonic_ns()
+            self._timer_ns = self._turned_ns = self._monotonic_ns()
             self.run_turn()
             await self._loop.ended
         finally:
@@ -691,9 +692,11 @@ class Engine:
         self._turn_due = False
         now_ns = self._monotonic_ns()
         late_ns = now_ns - self._timer_ns
+        silent_ns = now_ns - self._turned_ns  # A stall may have begun at any time during the sleep.
+        self._turned_ns = now_ns
         if late_ns > self._settings.heartbeat_ms * NS_PER_MS:
             # The process was paused. Read the pending messages before evaluating any timeout.
-            if late_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
+            if silent_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
                 self._pauses_ns = [*self._pauses_ns[-1:], now_ns]
             self._election.on_process_paused()
             self.transport.connections.extend_timeouts()

@@ -106,3 +106,13 @@ def test_read_on_the_leader_sends_no_heartbeat(leader):
     leader.engine.submit(Confirm(1))
     leader.turn()
     assert {type(each) for each in leader.node.link.sent} == {wire.Probe}
+
+
+@pytest.mark.parametrize(("stall_ms", "is_starved"), [(500, True), (300, False)])
+def test_stall_counts_in_full_although_it_began_during_a_sleep(follower, stall_ms, is_starved):
+    for _ in range(2):
+        follower.clock.now_ns += (1 + stall_ms) * 1_000_000
+        follower.turn()
+        follower.hear(appending(TERM, 1, 0))
+    follower.engine.poll_health_check(1)
+    assert follower.engine.vitals.is_starved is is_starved
