@@ -425,6 +425,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = frozendict(
         "GONE": Gone,
         "OWNER_UNKNOWN": Unavailable,
         "TICKET_LOST": PreconditionFailed,
+        "LOOKUP_NEEDED": PreconditionFailed,
     }
 )
 """The exception class for each `ErrorReason` of the API."""

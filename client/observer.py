@@ -28,6 +28,11 @@ class Observer:
     `erase` calls it instead of waiting. Its argument is the event loop that awaits `erase`, or None.
     """
 
+    @property
+    def skips_time(self) -> bool:
+        """True for a cluster whose clock stands still. A client then leaves nothing to its own timers."""
+        return self.run_cleanups is not None
+
     def on_client_created(self, leases: Any, /) -> None:
         """Handle the creation of a client. `leases` is the new client's `HeldLeases`."""
 

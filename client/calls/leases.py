@@ -862,13 +862,16 @@ class LeaseCalls(Service):
         moved_away: bool = False,
         kept_as: bool = False,
         lease_stays: bool = False,
+        ticket_to_end: str = "",
     ) -> None:
         options: Options = ()
+        if ticket_to_end:
+            options += (("ticket_to_end", ticket_to_end),)
         if keep_resource:
             options += (("keep_resource", True), ("lease_stays", lease_stays))
         if moved_away:
             options += (("moved_away", True), ("kept_as", kept_as))
-        await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
+        await send(self._caller, RELEASE, lease_id, timeout, options, alone=bool(ticket_to_end) or not lease_id)
 
     async def release_many(
         self,

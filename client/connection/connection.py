@@ -328,7 +328,13 @@ ACCESS_REASONS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
 Each node has its own grants file, so another node may accept the next call.
 """
 
-EARLY_REFUSAL_REASONS = ACCESS_REASONS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED", "UNKNOWN_HANDLER"}
+EARLY_REFUSAL_REASONS = ACCESS_REASONS | {
+    "MEMORY_LOW",
+    "STORAGE_LOW",
+    "FEATURE_NOT_ENABLED",
+    "UNKNOWN_HANDLER",
+    "LOOKUP_NEEDED",
+}
 """The error reasons with which a node refuses a request before checking whether it is a retry.
 
 Such a refusal does not show whether an earlier attempt with the same request id was applied.
@@ -402,6 +408,8 @@ class Connection:
         self.incarnation = LatestIncarnation()
         self.answers = 0
         """The number of responses that this connection has received."""
+        self.feature_level = 0
+        """The cluster's feature level according to the latest response."""
         self.is_closing = False
         self.worker_cluster_id = ""
         """The id of the cluster that has accepted a worker of this client, or "" if none has."""
@@ -911,6 +919,7 @@ class Connection:
         """
         header: ResponseHeader = response.header  # Every response has a header.
         self.answers += 1
+        self.feature_level = header.feature_level
         self._endpoints.record_response(endpoint, header)
         if not self.members.is_started and header.cluster_id and not self.is_closing:
             self.members.start()

@@ -11,7 +11,7 @@ const { invalid } = require("./error");
 const MOMENT = /WallMs$|^(ended|renewed|orphaned|due|cleaned|since|until|embargoUntil)Ms$/;
 const RENAMED = { spec: "cleanup", cleanupOutcome: "outcome" };
 // A read would always deny these.
-const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation|graceWarning)$/;
+const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation|graceWarning|place)$/;
 const ONLY_IN_DRY_RUNS = /^ErasureTarget\.(isKept|exists|trashCopies|versions|isPartial|isFolder)$/;
 
 const api = new protobuf.Root();

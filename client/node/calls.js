@@ -90,7 +90,7 @@ async function temporaryHolder() {
 async function acquire(request, timeoutMs) {
   if (!request.sessionId) request.holder ||= await defaultHolder();
   const { message, firstSent } = await call("LeaseService.Acquire", request, timeoutMs);
-  if (!request.generation) warnAbout(message.lease, request);
+  if (request.resource && !request.generation) warnAbout(message.lease, request);
   const { graceWarning } = message.lease;
   if (graceWarning && !graceWarnings.has(graceWarning) && graceWarnings.size < GRACE_WARNINGS_MAX) {
     graceWarnings.add(graceWarning);

@@ -48,7 +48,8 @@ const CHANNEL_OPTIONS = {
   "grpc.use_local_subchannel_pool": 1,
 };
 // These refusals come before the request id is looked up, so they say nothing about an earlier attempt.
-const BEFORE_THE_LOG = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW|FEATURE_NOT_ENABLED|UNKNOWN_HANDLER)$/;
+const BEFORE_THE_LOG =
+  /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW|FEATURE_NOT_ENABLED|UNKNOWN_HANDLER|LOOKUP_NEEDED)$/;
 const BUSY = /^(OVERLOADED|REQUEST_TABLE_FULL)$/; // a new connection would only add to the load
 const OTHER_RESETS = /^(Bandwidth exhausted|Protocol not secure enough)/; // grpc-js gives these the codes of refusals
 const KINDS = {
@@ -108,8 +109,8 @@ function requireFeatureLevel({ address }, method, { header }) {
   throw new GarbageTruckError("unavailable", text);
 }
 
-/** What the thread's one connection has heard: the latest incarnation, and how many answers. */
-const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
+/** What the thread's one connection has heard: the latest incarnation and feature level, and how many answers. */
+const heard = { incarnation: 0, featureLevel: 0, answers: 0, onIncarnation: undefined };
 
 /** Whether `later` is of a later incarnation of the same cluster. */
 function follows(later, earlier) {
@@ -487,6 +488,7 @@ class Connection {
       heard.onIncarnation?.();
     }
     if (message) heard.answers++;
+    heard.featureLevel = message?.header?.featureLevel ?? heard.featureLevel;
     const { tokenProblem } = this.#credentials;
     if (error?.reason === "UNAUTHENTICATED" && tokenProblem) error.message = `${tokenProblem} (${error.message})`;
     if (error) throw error;

@@ -11,7 +11,8 @@ const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
 const { prepareLease } = require("./before_keep");
-const { acquire, call, chunks, defaultHolder, outage, postponed, tell, warn, withinMs } = require("./calls");
+const { acquire, call, chunks, defaultHolder, endTicket, outage, postponed } = require("./calls");
+const { tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
@@ -26,6 +27,7 @@ const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and agai
 const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat
 const OPTIONAL_RELEASE_MS = 1000; // how long the end of a block waits for the release of an optional lease
 const CALLS_AT_ONCE_MAX = 32;
+const BY_TICKET_LEVEL = 14; // from this feature level on, an acquire needs only a ticket, and a release can end one
 const NOT_ABOUT_THE_LEASE = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
 const ABOUT_THE_SESSION = /^(SESSION_.*|REQUEST_TOO_OLD)$/;
 const MAY_PASS = /^(QUOTA_EXCEEDED|(MEMORY|STORAGE)_LOW|RESOURCE_BEING_CLEANED)$/;
@@ -110,10 +112,14 @@ class Heartbeat {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
     if (!this.#isBackground) outage().admit(request.timeoutMs);
     this.#ticket = request.ticket || this.#ticket;
+    if (request.ticket && !request.resource && heard.featureLevel < BY_TICKET_LEVEL) {
+      throw new GarbageTruckError("refused", "the cluster cannot find a ticket's resource", { reason: "LOOKUP_NEEDED" });
+    }
     const acquiring = () => this.#acquire(request, request.timeoutMs);
     const { record, incarnation } = await this.#change(acquiring, request.timeoutMs);
     if (request.unkeep) forgetKeep(record.resource);
     if (record.endReason) return { record };
+    request.resource ||= record.resource;
     this.#leases.set(key, { key, record, incarnation, request, isBlock, releases: new Set(), sending: 0 });
     this.#mayLackLeases ||= record.sessionId !== this.#record.id; // the answer is older than this session
     if (this.#resume && (this.#mayLackLeases || !this.#remainingMs)) await this.#renew().catch(() => {});
@@ -158,6 +164,7 @@ class Heartbeat {
       else if (how.keepResource || how.timeoutMs !== undefined) await this.release(key, how);
       else await this.#releaseSoon(lease, how);
     } catch (error) {
+      if (how.ticketToEnd && !isOver(error)) endTicket(how.ticketToEnd); // the heartbeat repeats only the release
       if (how.keepResource || !this.#outlasts(error)) throw error;
     } finally {
       lease.isBlock = false;
@@ -180,6 +187,7 @@ class Heartbeat {
   async #releaseSoon({ key, request }, how) {
     const release = async () => {
       if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
+      else if (how.ticketToEnd) await endTicket(how.ticketToEnd);
     };
     // If the thing has vanished while the lease is unconfirmed, the program needs the cluster's answer.
     const mayBeCleaned = how.movedAway && !how.keptAs && !this.#remainingMs;
@@ -324,8 +332,8 @@ class Heartbeat {
     lease.leaving = false;
   }
 
-  async #sendRelease(lease, { keepResource, leaseStays, movedAway, keptAs, timeoutMs }) {
-    const request = { leaseId: lease.record.id, keepResource, leaseStays, movedAway, keptAs };
+  async #sendRelease(lease, { keepResource, leaseStays, movedAway, keptAs, ticketToEnd, timeoutMs }) {
+    const request = { leaseId: lease.record.id, keepResource, leaseStays, movedAway, keptAs, ticketToEnd };
     const wasLeaving = lease.leaving;
     lease.leaving = true;
     lease.mayHaveKept ||= leaseStays;

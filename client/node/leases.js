@@ -317,6 +317,9 @@ function beatNow(lease) {
 
 const generationOf = (lease) => states.get(lease).record.generation;
 
+/** Where the thing is, if the acquire had a ticket but no resource. */
+const placeOfTicket = (lease) => states.get(lease).record.place;
+
 // -- By id ------------------------------------------------------------------------------------------------------------
 
 function idOf(lease) {
@@ -368,5 +371,5 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
   acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, hasKept, idOf, keepThing, leave,
-  leaveOptional, letProcessEnd, openSession, release, renew,
+  leaveOptional, letProcessEnd, openSession, placeOfTicket, release, renew,
 };

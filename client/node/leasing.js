@@ -10,6 +10,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver } = require("./error");
 const { acquireIn, beatNow, hasKept, leave, leaveOptional, letProcessEnd, openSession } = require("./leases");
+const { placeOfTicket } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { shared } = require("./sharing");
@@ -37,6 +38,12 @@ const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[ra
 function describeAbsence(location) {
   const absent = `${location} ${NOT_THERE}`;
   return places.DRAWN_NAME.test(location) ? absent : `${absent}. ${NOT_A_NAME}`;
+}
+
+async function requireNotRemoved(place) {
+  if (await places.isMissing(place)) {
+    throw new GarbageTruckError("refused", `${places.locationOf(place)} was removed`, { reason: "GONE" });
+  }
 }
 
 /** Resolves to "" for the cluster's default root. */
@@ -259,13 +266,36 @@ class Leasing {
 
   /** Protect `location` and the way to it, or the thing of the block's ticket. Returns the thing's place. */
   async find(block, location) {
-    if (block.ticket) return this.admit().then(() => this.#leaseOwner(block));
+    if (block.ticket) {
+      await this.admit();
+      return (await this.#leaseByTicket(block)) ?? this.#leaseOwner(block);
+    }
     const { real, passed } = await places.follow(places.asTyped(location, "path"), { refreshes: true });
     for (const each of passed) {
       const place = await places.placeOf(each);
       if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, each, place);
     }
     return this.#protect(block, real, await places.placeOf(real));
+  }
+
+  /**
+   * Lease the ticket's thing in one call. Returns its place, or undefined if it needs a lookup, which also explains
+   * every refusal. An unanswered attempt may have been refused, too, and the session releases any lease that it made.
+   */
+  async #leaseByTicket(block) {
+    try {
+      await this.#acquire(block, "", { existing: true, ticket: block.ticket });
+    } catch (error) {
+      if (!["refused", "outcome-unknown"].includes(error.kind)) throw error;
+      if (await this.thread.run("outage", ["hasJustTimedOut"])) throw error;
+      return undefined;
+    }
+    const place = placeOfTicket(block.lease);
+    const problem = await places.sightProblem(place);
+    if (problem) throw invalid("ticket", problem);
+    await requireNotRemoved(place);
+    block.mayEndTicketWithRelease = true;
+    return place;
   }
 
   /** Protect one place. In a fallback thing that needs no lease, because the thing outlasts this block. */
@@ -343,9 +373,7 @@ class Leasing {
 
   /** Throw if an erasure has taken a permanent thing between its lookup and the lease of its reader (I17). */
   async #requireStillThere(block, place, asked) {
-    if (await places.isMissing(place)) {
-      throw new GarbageTruckError("refused", `${places.locationOf(place)} was removed`, { reason: "GONE" });
-    }
+    await requireNotRemoved(place);
     if (!block.readings.length || !places.isInBucket(place)) return;
     await this.#step(block, () => this.call("FindOwner", { place: asked, ticket: block.ticket })).catch((error) => {
       if (!isBeingErased(error)) throw error; // an erasure that is marked now waits for the lease
@@ -419,7 +447,7 @@ class Leasing {
   async #endLeases(block) {
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
-    const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
+    const moved = { movedAway: isMoved, keptAs: block.isKeptAs, ticketToEnd: block.ticketToEnd };
     const end = (each) => leave(each, each === block.lease ? moved : {});
     const optional = [...block.leases.filter(hasKept), ...(block.readings ?? [])]; // a copy has none
     const results = await Promise.allSettled([...held.map(end), ...optional.map(leaveOptional)]);

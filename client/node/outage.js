@@ -100,8 +100,12 @@ class Outage {
 
   /** Whether a block with `fallback` should ask the cluster at all. */
   isWorthWaiting() {
-    const hasJustTimedOut = this.#timedOutAt > Math.max(this.#answeredAt, performance.now() - this.timeoutMs);
-    return !this.isSuspected && !hasJustTimedOut;
+    return !this.isSuspected && !this.hasJustTimedOut();
+  }
+
+  /** Whether a call has recently used its whole timeout, and none has been answered since. */
+  hasJustTimedOut() {
+    return this.#timedOutAt > Math.max(this.#answeredAt, performance.now() - this.timeoutMs);
   }
 
   /** Whether a node has just refused a call in a way that the client retries. */

@@ -1,7 +1,7 @@
 // The blocks of `tempDir`, `tempFile` and `use`: leases for programs that know only paths and URLs.
 //
 // - A keep goes through the block's own lease, which stays until the block ends, so that an erasure waits for it (I20).
-// - A ticket ends only at the program's word, and before that block's lease.
+// - A ticket ends only at the program's word, and no later than that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
 // - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).
 "use strict";
@@ -23,6 +23,7 @@ const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
+const RELEASE_WAIT_MS = 50; // how long the end of a ticket waits for the end of its block, to go with the release
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the file or folder is protected";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
@@ -98,6 +99,10 @@ class Block {
   fallbackThings = [];
   /** Whether its lease is that of the fallback thing that it has made. */
   endsWithFallbackThing = false;
+  /** Its cluster has shown that a release can end a ticket. */
+  mayEndTicketWithRelease = false;
+  /** The ticket, if the release is to end it. */
+  ticketToEnd;
   /** Set while a fallback thing is being leased. */
   briefWait;
   #isOpen = false;
@@ -105,6 +110,9 @@ class Block {
   #calls = [];
   /** `endTicket` has found the lease in doubt, so the ticket ends with the block. */
   #endsTicket = false;
+  /** Set while the end of the ticket waits for the release. */
+  #ticketTimer;
+  #ticketEnding;
   #keeping;
   /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
   #keepingAs;
@@ -175,6 +183,10 @@ class Block {
   async #end() {
     const end = () => this.leasing.end(this);
     this.#isOpen = false;
+    if (this.#ticketTimer && this.#mayWaitForRelease) this.ticketToEnd = this.ticket;
+    else if (this.#ticketTimer) this.#endTicketUnlessLost();
+    clearTimeout(this.#ticketTimer);
+    await this.#ticketEnding;
     if (this.#takingBack.length) await Promise.race([Promise.all(this.#takingBack), sleep(TAKE_BACK_MS, 0, UNREF)]);
     if (this.#keeping) this.#keeping.finally(end).catch(() => {});
     else await end();
@@ -341,7 +353,23 @@ class Block {
     this.#requireCaller("endTicket", "its ticket stays open");
     this.lease?.signal.throwIfAborted();
     this.#endsTicket = !isDown && this.lease?.inDoubt; // then the ticket may be all that protects the thing for now
-    if (!this.#endsTicket) await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
+    if (this.#endsTicket) return;
+    if (isDown || !this.#mayWaitForRelease) await this.#sendEndOfTicket();
+    else this.#ticketTimer ??= setTimeout(() => this.#endTicketUnlessLost(), RELEASE_WAIT_MS);
+  }
+
+  get #mayWaitForRelease() {
+    return this.mayEndTicketWithRelease && this.lease.remainingMs > 0 && !this.#keeping;
+  }
+
+  #endTicketUnlessLost() {
+    clearTimeout(this.#ticketTimer);
+    this.#ticketTimer = undefined;
+    this.#ticketEnding = this.#confirmLease().then(() => this.lease.lost || this.#sendEndOfTicket()).catch(() => {});
+  }
+
+  #sendEndOfTicket() {
+    return this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
   }
 }
 

@@ -336,6 +336,21 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         """True if the cluster has confirmed a keep within the block, even if its caller had stopped waiting."""
         return self._tracked.remainder is not None
 
+    @property
+    def place_of_ticket(self) -> Place | None:
+        """The location that the cluster has sent, if the acquire had a ticket but no resource."""
+        return self._tracked.place_of_ticket
+
+    def end_ticket_with_release(self, ticket: str) -> None:
+        """Make the lease's release end this ticket, too."""
+        self._tracked.ticket_to_end = ticket
+
+    def take_ticket_to_end(self) -> str:
+        """Undo `end_ticket_with_release`. Return the ticket, or "" if there is none, or a release has ended it."""
+        ticket = self._tracked.ticket_to_end
+        self._tracked.ticket_to_end = ""
+        return ticket
+
     def abandon(self) -> None:
         """Have a heartbeat release the lease of a block whose body will not run. This is thread-safe."""
         self._holdings.abandon(self._tracked)

@@ -422,6 +422,10 @@ class Registration:
                 answer = await self._send_acquire(tracked, timeout)
             if tracked.asked.unkeep:
                 self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
+            if not tracked.asked.resource:  # The cluster has found the resource by its ticket.
+                granted = answer.message.lease
+                tracked.asked = replace(tracked.asked, resource=granted.resource, generation=granted.generation)
+                tracked.place_of_ticket = granted.place
             if answer.message.lease.kept or answer.message.lease.contains_kept:
                 # The resource is already permanent, but a restore may lose the record of that. So if this lease has
                 # to be acquired again, the new lease must have no cleanup.
@@ -524,6 +528,7 @@ class Registration:
         """
         while True:
             lease_id = tracked.lease.id
+            ticket = tracked.ticket_to_end
             try:
                 await self._lease_calls.release(
                     lease_id,
@@ -532,7 +537,10 @@ class Registration:
                     moved_away=tracked.moved_away,
                     kept_as=tracked.kept_as,
                     lease_stays=tracked.stays_after_keep,
+                    ticket_to_end=ticket,
                 )
+                if ticket:
+                    tracked.ticket_to_end = ""
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_reacquire_before_release(
                     tracked, error, is_protected=is_protected

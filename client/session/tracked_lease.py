@@ -100,6 +100,10 @@ class TrackedLease:
 
     The release request passes this on to the cluster.
     """
+    ticket_to_end: str = ""
+    """A ticket that shall end together with the lease. It is cleared once the cluster has confirmed that."""
+    place_of_ticket: Place | None = None
+    """The location that the cluster has sent, if the acquire had a ticket but no resource."""
     place: Place | None = None
     """The location of the temporary file or object.
 

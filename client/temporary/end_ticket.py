@@ -1,17 +1,23 @@
 """The steps of `Temporary.end_ticket`, which ends the ticket with which a block was entered.
 
-A block ends its ticket only if the program calls `end_ticket`. The ticket ends before the block's lease does,
-unless that request fails and has to be sent again later.
+A block ends its ticket only if the program calls `end_ticket`. The ticket ends no later than the block's lease, unless
+that request fails and has to be sent again later.
+
+The call is usually the last of its block. So its request waits briefly, and then goes with the block's release.
 """
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
-from garbagetruck.client.errors import GarbageTruckError, Refused, Unavailable, invalid
+from garbagetruck.client.errors import GarbageTruckError, LeaseLost, Refused, Unavailable, invalid
 from garbagetruck.client.temporary import keep
 from garbagetruck.client.temporary.calls import Stage
 from garbagetruck.client.temporary.leasing import logger
 from garbagetruck.client.temporary.state import BlockState
+
+RELEASE_WAIT_S = 0.05
+"""How long the end of a ticket waits for the end of its block."""
 
 
 def validate(block: BlockState) -> None:
@@ -34,7 +40,53 @@ async def run(block: BlockState) -> None:
         raise RuntimeError(f"the ticket stays open, because {method}() is under way or has failed; wait for it first")
     if block.calls.find(Stage.CALLED, "keep"):
         await keep.run(block, None)
-    await block.runner.run(end_now_or_later(block))
+    await block.runner.run(_end_soon(block))
+
+
+async def _end_soon(block: BlockState) -> None:
+    if not _may_end_with_release(block):
+        await end_now_or_later(block)
+    elif block.ticket_end is None:
+        assert block.lease_block is not None
+        block.lease_block.end_ticket_with_release(block.ticket)
+        block.ticket_end = asyncio.create_task(_end_unless_released(block, after_s=RELEASE_WAIT_S))
+
+
+def _may_end_with_release(block: BlockState) -> bool:
+    """Return True if the block's lease is confirmed, and its cluster has shown that it can end both in one call."""
+    connection = block.leasing.caller.connection
+    lease_block = block.lease_block
+    if lease_block is None or lease_block.place_of_ticket is None or connection.observer.skips_time:
+        return False
+    lease = lease_block.lease
+    is_held = not (lease.in_doubt or lease.lost.is_set() or lease.lost.is_given_back)
+    return is_held and not (connection.outage.is_down or block.calls.find(~Stage.REPEATED, "keep"))
+
+
+async def _end_unless_released(block: BlockState, after_s: float) -> None:
+    assert block.lease_block is not None
+    with block.leasing.caller.connection.delaying_close(), suppress(LeaseLost):  # the block's end reports the loss
+        await asyncio.sleep(after_s)
+        if block.lease_block.take_ticket_to_end():
+            await end_now_or_later(block)
+
+
+async def prepare_release(block: BlockState) -> None:
+    """Leave a ticket that is waiting for the release to that release, or else wait until the ticket has ended."""
+    if block.ticket_end is None or block.lease_block is None:
+        return
+    if _may_end_with_release(block) and block.lease_block.take_ticket_to_end():
+        block.ticket_end.cancel()
+        block.lease_block.end_ticket_with_release(block.ticket)
+    else:
+        await asyncio.wait([block.ticket_end])
+
+
+def follow_release(block: BlockState) -> None:
+    """If the release was to end the ticket, and has not been confirmed, arrange to end the ticket later."""
+    lease_block = block.lease_block
+    if lease_block and lease_block.take_ticket_to_end() and not lease_block.lease.lost.is_set():
+        _end_later(block)
 
 
 async def end_now_or_later(block: BlockState) -> None:

@@ -131,6 +131,7 @@ async def _run_final_steps_and_release(
     try:
         if final_steps:
             await final_steps()
+        await end_ticket.prepare_release(block)
     finally:
         try:
             await leases_and_locks.release_in_reverse(block.list_lease_blocks(), error)
@@ -138,6 +139,7 @@ async def _run_final_steps_and_release(
             if not block.calls.renamed_to:
                 raise
         finally:
+            end_ticket.follow_release(block)
             block.leasing.blocks.discard(block)
             for each in block.held:
                 if each.reading:

@@ -4,6 +4,7 @@ A leased local thing is also locked where possible, so that no fault of the clie
 block (I18). The lock is taken after the lease. It is released before the lease, so that the cleanup finds no lock.
 """
 
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from garbagetruck.client.connection.caller import to_seconds
@@ -16,14 +17,31 @@ from garbagetruck.client.temporary.state import BlockState, Held
 
 async def lease_and_lock(block: BlockState, held: Held, resource: str, **fields: Any) -> None:
     """Lease `resource` and lock its local file, and store the lease and the lock in `held`."""
+    await _acquire(block, held, block.leasing.acquire, resource=resource, **fields)
+    held.lock = places.lock_against_deletion(held.place, is_part=held.is_part)
 
+
+async def try_lease_and_lock_by_ticket(block: BlockState, held: Held) -> bool:
+    """Do the same for the thing of the block's ticket, and store its place, too. Return False if it needs a lookup."""
+    acquire = block.leasing.try_acquire_by_ticket
+    if not await _acquire(block, held, acquire, resource="", ticket=block.ticket, existing=True):
+        return False
+    assert held.lease_block is not None
+    assert held.lease_block.place_of_ticket is not None
+    held.place = held.lease_block.place_of_ticket
+    held.lock = places.lock_against_deletion(held.place)
+    return True
+
+
+async def _acquire[T](
+    block: BlockState, held: Held, acquire: Callable[..., Coroutine[Any, Any, T]], **fields: Any
+) -> T:
     def record_lease(session: Session, lease_block: Block) -> None:
         block.session = session
         held.lease_block = lease_block
 
-    asked = LeaseRequest(resource=resource, grace=block.terms.grace, labels=block.labels, **fields)
-    await block.runner.run(block.leasing.acquire(asked, to_seconds(block.terms.ttl, "ttl"), record_lease))
-    held.lock = places.lock_against_deletion(held.place, is_part=held.is_part)
+    asked = LeaseRequest(grace=block.terms.grace, labels=block.labels, **fields)
+    return await block.runner.run(acquire(asked, to_seconds(block.terms.ttl, "ttl"), record_lease))
 
 
 def unlock(held: list[Held], error: BaseException | None) -> None:

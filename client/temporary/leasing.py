@@ -23,6 +23,7 @@ from garbagetruck.client.errors import (
     Gone,
     LeaseLost,
     MemoryLow,
+    OutcomeUnknown,
     QuotaExceeded,
     Refused,
     ResourceBeingCleaned,
@@ -66,6 +67,8 @@ UNWANTED_TICKET_MS = 60_000
 
 After a failed `hand_over`, `end_undelivered_ticket` repeats the request to learn the ticket, and then ends it.
 """
+BY_TICKET_LEVEL = 14
+"""The feature level from which an acquire needs only a ticket, and a release can end one."""
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of an `Unavailable` error that do not mean an outage.
 
@@ -353,6 +356,26 @@ class Leasing:
                     raise
             else:
                 return
+
+    async def try_acquire_by_ticket(
+        self, asked: LeaseRequest, ttl_s: float, note: Callable[[Session, Block], None]
+    ) -> bool:
+        """Do what `acquire` does, for a request with a ticket but no resource. Return False if it needs a lookup.
+
+        The lookup also explains every refusal. An unanswered attempt may have been refused, too, and the session
+        releases any lease that it has made.
+        """
+        connection = self.caller.connection
+        try:
+            await self._get_or_open_session(ttl_s, asked.ticket)
+            if connection.feature_level < BY_TICKET_LEVEL:
+                return False
+            await self.acquire(asked, ttl_s, note)
+        except Refused, OutcomeUnknown:
+            if connection.outage.has_just_timed_out:
+                raise
+            return False
+        return True
 
     async def _get_or_open_session(self, ttl_s: float, ticket: str) -> Session:
         """Return the session for this TTL, and open it if needed."""

@@ -3,6 +3,7 @@
 The state lives apart from `Temporary`, so that the rules can share it although it is no part of the public API.
 """
 
+import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -78,6 +79,8 @@ class BlockState:
     is_open = False
     ticket = ""
     """The ticket with which the block is entered, or ""."""
+    ticket_end: asyncio.Task[None] | None = None
+    """The task that ends the ticket after `end_ticket`, unless the block's release does that first."""
 
     def __init__(self, terms: Terms) -> None:
         self.terms = terms

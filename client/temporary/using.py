@@ -51,12 +51,27 @@ async def begin(block: BlockState, named: object) -> None:
     """Protect the thing of the block's ticket, or else the one at the path or URL `named`."""
     if block.ticket:
         block.leasing.caller.connection.outage.raise_if_down()
-        await _lease_owning_resource(block, None)
+        if not await _try_lease_by_ticket(block):
+            await _lease_owning_resource(block, None)
         return
     for passed in places.iter_traversed_places(places.parse_location(named, "path")):
         await _protect_location(block, places.format_path_or_url(passed), passed)
     location = places.resolve_location(named, "path")
     await _protect_location(block, location, places.split_into_root_and_path(location))
+
+
+async def _try_lease_by_ticket(block: BlockState) -> bool:
+    """Lease the thing of the block's ticket in one call. Return False if its resource has to be looked up first."""
+    held = Held(Place())
+    block.held.append(held)
+    if not await leases_and_locks.try_lease_and_lock_by_ticket(block, held):
+        block.held.clear()
+        return False
+    if problem := places.describe_root_mismatch(held.place):
+        raise invalid("ticket", problem)
+    if places.is_missing(held.place):
+        raise Gone(f"{block} was removed")
+    return True
 
 
 async def _protect_location(block: BlockState, location: str, asked: Place) -> None:

@@ -100,9 +100,12 @@ def is_exempt_from_limits(call: Call, request: Any) -> bool:
     namespace = getattr(request, "namespace", "") or DEFAULT_NAMESPACE
 
     def is_exempt_by_ticket(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
-        return bool(ticket) and machine.ticket_admits(
-            namespace, tickets.ticket_to_lease_id(ticket), resource, session_id
-        )
+        if not ticket:
+            return False
+        lease_id = tickets.ticket_to_lease_id(ticket)
+        if resource == "" and (lease := machine.lease(lease_id, machine.clock_ms)):  # see `ticket_acquires`
+            resource = lease.resource
+        return machine.ticket_admits(namespace, lease_id, resource, session_id)
 
     if isinstance(request, session_pb2.OpenSessionRequest):
         return resumes_expired_session(call, request) or is_exempt_by_ticket(request.ticket)

@@ -158,6 +158,7 @@ API_ERRORS: Mapping[str, StatusCode] = frozendict(
         "MEMBER_NOT_FOUND": StatusCode.NOT_FOUND,
         "NAMESPACE_NOT_FOUND": StatusCode.NOT_FOUND,
         "TICKET_LOST": StatusCode.FAILED_PRECONDITION,
+        "LOOKUP_NEEDED": StatusCode.FAILED_PRECONDITION,
         "OWNER_UNKNOWN": StatusCode.UNAVAILABLE,
         "QUORUM_AT_RISK": StatusCode.FAILED_PRECONDITION,
         "RESOURCE_NOT_FOUND": StatusCode.NOT_FOUND,

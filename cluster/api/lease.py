@@ -29,6 +29,7 @@ from garbagetruck.cluster.api import (
     permanent_uses,
     places,
     silent_sessions,
+    ticket_acquires,
     tickets,
     translate,
 )
@@ -63,7 +64,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     SessionView,
 )
 from garbagetruck.cluster.machine.records.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX
-from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
+from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2, temporary_pb2
 
 MESSAGES_AHEAD_MAX = 32
 """The most messages that are read ahead on one keep-alive stream. Beyond this, the sender has to wait."""
@@ -92,6 +93,7 @@ _CheckedItem = tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireIte
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
     await _prefetch_state_for_acquires(call, (request,))
+    place = ticket_acquires.complete(call, request)
     try:
         operation = _build_acquire_operation(call, request, call.request_id)
     except CallError as error:
@@ -112,7 +114,10 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
         (outcome,) = await acquires.commit(call, (request,), (operation,))
     else:
         (outcome,) = await call.commit((operation,))
-    return lease_pb2.AcquireResponse(lease=_acquired_lease_message(call, request, operation, outcome))
+    lease = _acquired_lease_message(call, request, operation, outcome)
+    if place:
+        lease.place.CopyFrom(place)
+    return lease_pb2.AcquireResponse(lease=lease)
 
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
@@ -148,11 +153,14 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
     response = lease_pb2.BatchAcquireResponse()
     sent: list[_CheckedItem] = []
     denied: list[lease_pb2.AcquireItem] = []
+    of_tickets: list[tuple[lease_pb2.AcquireResult, temporary_pb2.Place]] = []
     for position, item in enumerate(items):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         result = response.results.add()
         try:
+            if place := ticket_acquires.complete(call, item):
+                of_tickets.append((result, place))
             operation = _build_item_operation(call, item, position)
             if operation.session_id in foreign:
                 call.rights.deny(USE_SESSION, call.rights.grant.holders)
@@ -180,6 +188,9 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
             result.lease.CopyFrom(_acquired_lease_message(call, item, operation, outcomes[position]))
         except CallError as error:
             result.error.CopyFrom(error.status())
+    for result, place in of_tickets:
+        if result.HasField("lease"):
+            result.lease.place.CopyFrom(place)
     return response
 
 
@@ -336,10 +347,23 @@ async def _release_leases(
         if request.keep_resource and places.roots_of_other_clusters(call)
         else None
     )
-    outcome = _merge_denied_refusals(await call.submit(operation, LeasesReleased), denied)
+    outcome = _merge_denied_refusals(await _submit_release(call, operation, request), denied)
     if request.keep_resource and outcome.refusals:
         outcome = marked_things.reword_refused_keeps(outcome)
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
+
+
+async def _submit_release(
+    call: Call, release: ReleaseLeases, request: lease_pb2.ReleaseRequest | lease_pb2.BatchReleaseRequest
+) -> LeasesReleased:
+    """Commit the release, and in the same log entry end the request's ticket, if it has one."""
+    if not (isinstance(request, lease_pb2.ReleaseRequest) and request.ticket_to_end):
+        return await call.submit(release, LeasesReleased)
+    call.check(release)
+    await call.require_namespace()
+    ending = ReleaseLeases(call.entered_ms, call.namespace, (tickets.ticket_to_lease_id(request.ticket_to_end),))
+    _, outcome = await call.commit((ending, release))
+    return expect_outcome(outcome, LeasesReleased)
 
 
 def _let_leases_stay(call: Call, keep: ReleaseLeases) -> ReleaseLeases:

@@ -318,6 +318,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.
     Remedy: Keep the message. Have the sender use the thing, and hand it over again.
     """
+    ERROR_REASON_LOOKUP_NEEDED: _ErrorReason.ValueType  # 98
+    """An acquire has a ticket and no resource, and the node cannot tell at once what to lease.
+    Remedy: Call FindOwner with the ticket.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
@@ -618,6 +622,10 @@ Remedy: Retry when its bucket answers. After a restore, retry when its maker is 
 ERROR_REASON_TICKET_LOST: ErrorReason.ValueType  # 96
 """The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.
 Remedy: Keep the message. Have the sender use the thing, and hand it over again.
+"""
+ERROR_REASON_LOOKUP_NEEDED: ErrorReason.ValueType  # 98
+"""An acquire has a ticket and no resource, and the node cannot tell at once what to lease.
+Remedy: Call FindOwner with the ticket.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 

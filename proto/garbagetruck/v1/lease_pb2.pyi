@@ -7,6 +7,7 @@ from collections import abc as _abc
 from garbagetruck.v1 import cleanup_spec_pb2 as _cleanup_spec_pb2
 from garbagetruck.v1 import error_pb2 as _error_pb2
 from garbagetruck.v1 import header_pb2 as _header_pb2
+from garbagetruck.v1 import temporary_pb2 as _temporary_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -100,6 +101,7 @@ class Lease(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     GRACE_WARNING_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unguessable; made by the cluster. 1 to 64 bytes of printable ASCII."""
     namespace: _builtins.str
@@ -168,6 +170,10 @@ class Lease(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the holder gave it."""
 
+    @_builtins.property
+    def place(self) -> _temporary_pb2.Place:
+        """Only in the answer to an acquire with a ticket and no resource: the ticket's thing, as the nodes spell it."""
+
     def __init__(
         self,
         *,
@@ -194,10 +200,11 @@ class Lease(_message.Message):
         kind: _builtins.str = ...,
         grace_warning: _builtins.str = ...,
         set_aside: _builtins.bool = ...,
+        place: _temporary_pb2.Place | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_warning", b"grace_warning", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "set_aside", b"set_aside", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_warning", b"grace_warning", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "place", b"place", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "set_aside", b"set_aside", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -311,6 +318,8 @@ class AcquireRequest(_message.Message):
     """A ticket for this resource (TemporaryService). It stands in for the grant's `resources`, for the ticket's
     generation only: NOT_FOUND (GONE) if it is for another, or is not known. While it is open, it admits one lease at a
     time past alarms, quotas and rates, and in that lease's session four new resources at a time, for copies.
+    From feature level 14 on, `resource` may be empty. The node then leases the ticket's resource, and answers with
+    Lease.place, or else fails with FAILED_PRECONDITION (LOOKUP_NEEDED).
     """
     drawn: _builtins.bool
     """The caller has just drawn a random name for the resource and its target, so nobody can have leased them before.
@@ -897,6 +906,7 @@ class ReleaseRequest(_message.Message):
     MOVED_AWAY_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
     LEASE_STAYS_FIELD_NUMBER: _builtins.int
+    TICKET_TO_END_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -924,6 +934,8 @@ class ReleaseRequest(_message.Message):
     If that has `keep_resource`, too, it keeps only if a restore has lost the first keep. The lease ends all the same
     during an upgrade, and together with `on_behalf` or `moved_away`.
     """
+    ticket_to_end: _builtins.str
+    """From feature level 14 on: a ticket that ends first, as by TemporaryService.EndTicket."""
     def __init__(
         self,
         *,
@@ -935,10 +947,11 @@ class ReleaseRequest(_message.Message):
         moved_away: _builtins.bool = ...,
         kept_as: _builtins.bool = ...,
         lease_stays: _builtins.bool = ...,
+        ticket_to_end: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_id", b"lease_id", "lease_stays", b"lease_stays", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_id", b"lease_id", "lease_stays", b"lease_stays", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id", "ticket_to_end", b"ticket_to_end"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

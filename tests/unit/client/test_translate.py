@@ -89,7 +89,7 @@ def leaves(value: Any) -> set[str]:
 def wire_leaves(message: Message) -> set[str]:
     found: set[str] = set()
     for field, value in message.ListFields():
-        is_for_the_client = field.name in {"header", "grace_warning"}
+        is_for_the_client = field.name in {"header", "grace_warning"} or field.full_name.endswith(".Lease.place")
         if is_for_the_client or field.cpp_type in (FieldDescriptor.CPPTYPE_ENUM, FieldDescriptor.CPPTYPE_BOOL):
             continue
         if is_map_of_messages(field):
