@@ -24,6 +24,7 @@ MYSQL := $(VENV)/mysql/.installed
 APPLICATIONS := $(VENV)/applications/.installed
 FOR_LONG_TESTS := $(OLDEST_POSTGRES) $(MYSQL) $(APPLICATIONS)
 NODE_PACKAGES := $(VENV)/node/.installed $(VENV)/javascript/.installed $(VENV)/azurite/.installed
+NODE_CLIENT := $(VENV)/node/linked/garbagetruck-cluster
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 ETCD := $(VENV)/etcd/.installed
@@ -50,13 +51,14 @@ up: $(RUNTIME) ## a three-node cluster in the foreground; Ctrl-C stops it
 	$(BIN)/garbagetruck up
 
 # About six minutes. BENCH="--scenario acquire --duration 10s" runs a part; see docs/reference/measurements.md.
-bench: $(DEVELOPMENT) $(VENV)/.bench-installed ## the benchmark suite
+bench measurements: export NODE_PATH = $(abspath $(VENV))/node/linked:$(abspath $(VENV))/node/node_modules
+bench: $(DEVELOPMENT) $(VENV)/.bench-installed $(NODE_CLIENT) ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Takes an hour or more, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
 # and MEASUREMENTS=--help says more. The release is installed only for its own table.
 RELEASE_IF_MEASURED = $(if $(filter blocks,$(or $(filter-out -%,$(MEASUREMENTS)),blocks)),$(RELEASE))
-measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGES) $(ETCD) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
+measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_CLIENT) $(ETCD) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
 	$(BIN)/python -m tools.measurements $(MEASUREMENTS)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
@@ -217,6 +219,10 @@ $(NODE_PACKAGES): | $(BIN)/python
 	@mkdir -p $(@D) && cp $^ $(@D) \
 		&& (cd $(@D) && npm ci --silent --prefer-offline --ignore-scripts --no-audit --no-update-notifier) && touch $@ \
 		|| echo "The packages of $(firstword $^) were not fetched, which takes npm. Going on without them."
+
+# The benchmarks find the client for Node.js by its name.
+$(NODE_CLIENT): | $(NODE_PACKAGES)
+	@mkdir -p $(@D) && ln -s "$(abspath client/node)" $@
 
 $(DEPLOY_PROGRAMS): tests/deploy/programs.yml | $(BIN)/python
 	@$(CONDA_INSTALL)

@@ -122,6 +122,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:
+                self.leasing.scratch.retire_all()
                 # Postponed releases go first, so sessions become idle.
                 await connection.run(connection.postponed.finish())
                 await connection.run(self.leasing.close_idle())

@@ -39,7 +39,7 @@ TARGETS = ("self", "etcd", "postgres", "closed")
 Any other value is a path to another version of GarbageTruck: a checkout, or a Python that has it installed.
 """
 TARGET_VERSION_MIN = (0, 8)
-POSTGRES_MODULES = {"lifecycle": "postgres", "block": "blocks.on_postgres", "upload": "blocks.on_postgres"}
+POSTGRES_MODULES = {"lifecycle": "postgres"} | dict.fromkeys(("block", "scratch", "upload"), "blocks.on_postgres")
 """The module that runs each scenario on PostgreSQL. It is imported late, because asyncpg is optional."""
 
 
@@ -174,6 +174,7 @@ def _run_scenario_on_garbagetruck(run: Run, endpoints: str | None) -> list[Row]:
         scenario.storage,
         closed=run.target == "closed",
         handlers=scenario.handlers,
+        with_folders=scenario.folders,
         with_minio=scenario.minio,
         python=_python_for_target(run.target),
     )

@@ -67,6 +67,7 @@ class Scenario:
     """True if the scenario runs only when it is named, for example because it is slow or needs another program."""
     storage: str = "none"
     handlers: str = ""
+    folders: bool = False
     minio: bool = False
 
 
@@ -652,5 +653,8 @@ SCENARIOS = {
     "list": _large_scenario(measure_listing, "listing a hundred thousand leases and their resources, page by page"),
     "temp-file": _large_scenario(temporary.measure_temp_file, "temp_file blocks, compared with session.lease blocks"),
     "block": _large_scenario(on_cluster.measure, "four programs that each run one temp_file block at a time"),
+    "scratch": _large_scenario(
+        on_cluster.measure, "four programs that each run one private block at a time", folders=True
+    ),
     "upload": _large_scenario(on_cluster.measure, "four programs that each pass one upload at a time with a ticket"),
 }

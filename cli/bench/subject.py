@@ -109,6 +109,8 @@ class Throwaway:
     """True to run the cluster with TLS and access control."""
     handlers: str = ""
     """The TOML configuration of additional handlers."""
+    with_folders: bool = False
+    """True to let the `file` handler delete folders."""
     with_minio: bool = False
     """True to also start a MinIO server, and configure an `s3` handler for it."""
     python: str = sys.executable
@@ -126,7 +128,7 @@ class Throwaway:
         self._folder = Path(tempfile.mkdtemp(prefix="garbagetruck-bench-"))
         if self.storage == "postgres":
             self._folder.chmod(0o711)  # the server may run under another account
-        handlers = FILES_ONLY + self.handlers
+        handlers = self.handlers if self.with_folders else FILES_ONLY + self.handlers
         if self.with_minio:
             self.minio = Minio(self._folder / "minio")
             self.minio.start()

@@ -130,6 +130,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
                 f"{parent} is in a bucket, but the command's TMPDIR must be a local folder; you may use:"
                 f" {local or 'none'}",
             )
+        self.truck.leasing.scratch.is_enabled = False  # the command's processes inherit the folder's own lock
         self._block = self.truck.temp_dir(self._parent, fallback=fallback, **terms)
         try:
             folder = await self._block.__aenter__()

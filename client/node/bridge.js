@@ -54,6 +54,8 @@ class Thread {
   leases = new WeakIndex();
   /** The promises that a close waits for: of workers, and of the sessions that are closing. */
   closings = new Set();
+  /** The functions that are called before the client closes, or the process ends. */
+  closers = new Set();
   /** Why the thread has ended, if it has. */
   stopped = "";
   /** For a command in a message: the given `endpoints`, and `hasCredentials`. */
@@ -137,6 +139,7 @@ class Thread {
 
   /** Give the postponed calls a last try, and close the background sessions without leases. */
   closeIdle() {
+    for (const close of this.closers) close();
     const idle = [...this.#background].filter((key) => !this.states.get(key).leases.size);
     this.#runBlocking("finishPostponed", [], LAST_TRY_MS + this.timeoutMs);
     this.#runBlocking("closeSessions", [idle], EXIT_MS_MAX);

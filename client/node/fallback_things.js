@@ -1,8 +1,8 @@
 // A fallback thing: the file or folder of a block with `fallback`. It agrees with client/temporary/fallback_things.py.
 //
-// It is leased in a root if the cluster answers. Otherwise it lies in the system's temporary folder, and this process
-// deletes it. Either way it lasts until its own block and every `use` of it on this thread have ended (I15), so that
-// such a `use` can do without the cluster.
+// It lies in a leased scratch folder, or without an answer from the cluster in the system's temporary folder. This
+// process then deletes it. Where no folder can be leased, it is leased itself. It always lasts until its own block and
+// every `use` of it on this thread have ended (I15), so that such a `use` can do without the cluster.
 "use strict";
 
 const { randomUUID } = require("node:crypto");
@@ -18,7 +18,7 @@ const { emitWarning } = require("./text");
 /** How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased. */
 const RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH";
 /**
- * Begins the name of a file beside a thing that has fallen back into a root or a temporary folder, as under `run`.
+ * Begins the name of a file beside a thing that this process deletes, if that lies in a root or a temporary folder.
  * Other processes then refuse to `use` that thing, since no lease would protect it. Elsewhere the nodes refuse that.
  */
 const MARKER_PREFIX = ".garbagetruck-scratch-";
@@ -30,6 +30,7 @@ const WHOLE_TREE = { recursive: true, force: true };
 
 /** @typedef {{ root: string, path: string }} Place */
 /** @typedef {import("garbagetruck-cluster").Lease} Lease */
+/** @typedef {InstanceType<typeof import("./scratch_folders").ScratchFolder>} ScratchFolder */
 
 /** @type {Map<string, FallbackThing>} By real path. */
 const open = new Map();
@@ -38,6 +39,8 @@ const toDeleteAtExit = new Set();
 
 /** Counts the blocks that use one fallback thing. */
 class FallbackThing {
+  /** @type {ScratchFolder | undefined} */
+  scratchFolder;
   #blocks = 1;
   /** @type {Lease | undefined} There is none if it has fallen back, or if `run` holds it. */
   #lease;
@@ -72,6 +75,28 @@ class FallbackThing {
   }
 
   /**
+   * Make a thing in a scratch folder that has counted it.
+   * @param {ScratchFolder} folder
+   * @param {object} client
+   * @param {string} name
+   * @param {number | undefined} mode
+   * @param {boolean} isFolder
+   */
+  static async inScratchFolder(folder, client, name, mode, isFolder) {
+    const made = new FallbackThing(path.join(folder.realPath, name), true);
+    const marker = markerOf(made.path);
+    if (!folder.markers.has(marker)) await fs.promises.writeFile(marker, "");
+    folder.markers.add(marker);
+    await places.create(made.path, mode, isFolder, { makesParents: false });
+    made.scratchFolder = folder;
+    made.#lease = folder.lease;
+    made.#client = client;
+    made.#end = () => deleteThing(made.path).finally(() => folder.leave());
+    open.set(made.path, made);
+    return made;
+  }
+
+  /**
    * Make a thing in the system's temporary folder. It is deleted at the latest when the program exits.
    * @param {string} name
    * @param {number | undefined} mode
@@ -85,7 +110,7 @@ class FallbackThing {
     if (toDeleteAtExit.size === 0) process.on("exit", deleteAtExit);
     toDeleteAtExit.add(made.path);
     if (needsMarker) await fs.promises.writeFile(markerOf(made.path), "");
-    made.#end = () => deleteThing(made.path);
+    made.#end = () => deleteThing(made.path, { withMarker: true });
     open.set(made.path, made);
     return made;
   }
@@ -95,19 +120,25 @@ class FallbackThing {
     return this.#blocks > 1;
   }
 
-  /** Throw the loss if the cluster may have deleted it. */
-  requireLease() {
-    this.#lease?.signal.throwIfAborted();
+  /**
+   * Whether its lease, if it has one, is this client's. The program may close another client at any time.
+   * @param {object} client
+   */
+  protectsBlocksOf(client) {
+    return this.#client === undefined || this.#client === client;
   }
 
   /**
-   * Count one more block of this client, if the thing can promise to outlast it. Returns whether it can.
-   * It cannot if it has ended, or if its lease is another client's, which the program may close at any time.
+   * Throw the loss if this client relies on the thing's lease, and the cluster may have deleted the thing.
    * @param {object} client
    */
-  join(client) {
-    const isOfOtherClient = this.#client !== undefined && this.#client !== client;
-    if (this.#blocks === 0 || isOfOtherClient) return false;
+  requireLease(client) {
+    if (this.#client === client) this.#lease?.signal.throwIfAborted();
+  }
+
+  /** Count one more block, unless the thing has ended. Returns whether it was counted. */
+  join() {
+    if (this.#blocks === 0) return false;
     this.#blocks += 1;
     return true;
   }
@@ -124,7 +155,7 @@ class FallbackThing {
 /**
  * The open fallback thing that is or contains this real path.
  * A root within such a thing, as that of a test cluster under `run --fallback`, has its own rules.
- * It throws for the thing of another process or thread that has fallen back.
+ * It throws for a thing that another process or thread will delete itself.
  * @param {string} location
  * @param {Place} place
  */
@@ -217,19 +248,23 @@ function rowsRefusal() {
 // -- Deleting ---------------------------------------------------------------------------------------------------------
 
 /**
- * Delete a thing that has fallen back. A failure is only a warning, because the block's work is done.
+ * Delete a thing without a lease of its own. A failure is only a warning, because the block's work is done.
  * @param {string} thing
  */
-async function deleteThing(thing) {
+async function deleteThing(thing, { withMarker = false } = {}) {
   try {
-    refuseMounts(thing);
-    await fs.promises.rm(thing, WHOLE_TREE).catch(() => deleteBlocking(thing));
-    await fs.promises.rm(markerOf(thing), { force: true });
+    await fs.promises.unlink(thing).catch(() => deleteTree(thing));
+    if (withMarker) await fs.promises.rm(markerOf(thing), { force: true });
   } catch (error) {
     emitWarning(notDeleted(thing, error));
   }
-  toDeleteAtExit.delete(thing);
-  if (toDeleteAtExit.size === 0) process.off("exit", deleteAtExit);
+  if (toDeleteAtExit.delete(thing) && toDeleteAtExit.size === 0) process.off("exit", deleteAtExit);
+}
+
+/** @param {string} thing */
+async function deleteTree(thing) {
+  refuseMounts(thing);
+  await fs.promises.rm(thing, WHOLE_TREE).catch(() => deleteBlocking(thing));
 }
 
 function deleteAtExit() {

@@ -202,8 +202,8 @@ export interface NewOptions extends BlockOptions {
   /** Such as 0o640, whatever the umask. By default only this user has access. */
   mode?: number | null;
   /**
-   * If the cluster does not answer within a second, use the system's temporary folder instead. Such a block is
-   * private. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
+   * The thing is private scratch. Such a block makes no call, deletes its thing at once, and uses the system's temporary
+   * folder during an outage. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
    */
   fallback?: boolean;
 }
@@ -255,7 +255,7 @@ export interface Temporary {
   readonly bucket: string;
   /** The name of the object or blob, which ends with a slash if it is a prefix. */
   readonly key: string;
-  /** The block's lease, with `signal` and `fencingToken`. Null for a permanent thing, and after a fallback. */
+  /** The lease of the block or its scratch folder. Null for a permanent thing, and after a fallback. */
   readonly lease: Lease | null;
   /**
    * Write it to the disk, and make it permanent, whatever the body does afterwards. It refuses a part of a leased

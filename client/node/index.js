@@ -112,6 +112,7 @@ class Truck {
   }
 
   async close() {
+    for (const close of this.#thread.closers) close();
     for (const stop of this.#thread.watches) stop();
     for (const worker of this.#thread.workers.values()) worker.leave();
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);

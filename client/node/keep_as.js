@@ -182,7 +182,8 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
 }
 
 /** Have a block's file skip the trash. A failure is only a warning, because the job's result matters more. */
-async function noteCopy(leasing, { lease, place }, destination, timeoutMs) {
+async function noteCopy(leasing, { protectingLease, lease: own, place }, destination, timeoutMs) {
+  const lease = own ?? protectingLease;
   if (!lease || !destination.root) return;
   const note = () => leasing.call("NoteCopy", { leaseId: lease.id }, timeoutMs);
   await leasing.patiently(note, timeoutMs).catch((error) => {

@@ -5,6 +5,7 @@
 "use strict";
 
 const { randomInt } = require("node:crypto");
+const fs = require("node:fs/promises");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
@@ -13,8 +14,11 @@ const { acquireIn, beatNow, hasKept, leave, leaveOptional, letProcessEnd, openSe
 const { placeOfTicket } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
+const { FOLDER_MODE, ScratchFolder, ScratchFolders } = require("./scratch_folders");
 const { shared } = require("./sharing");
 const { emitWarning } = require("./text");
+
+const { FallbackThing } = fallbackThings;
 
 const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
@@ -32,7 +36,8 @@ const USED_BEFORE =
   "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
   "or two receivers share it; call handOver once for each receiver";
 
-const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
+const drawCharacters = (length) => Array.from({ length }, () => NAME_CHARACTERS[randomInt(32)]).join("");
+const drawName = () => `gt0${drawCharacters(13)}`;
 
 /** Unless the location has a temporary name, the program may have meant a resource. */
 function describeAbsence(location) {
@@ -70,12 +75,14 @@ class Leasing {
   });
   /** By TTL: `{ opened, blocks }`, the promise of a session and the blocks that use it. */
   #sessions = new Map();
+  #scratch = new ScratchFolders();
   #warned = new Set();
   /** Those whose body runs. */
   blocks = new Set();
 
   constructor(thread) {
     this.thread = thread;
+    thread.closers.add(() => this.#scratch.retireAll());
   }
 
   /** A block outlasts its call if that was aborted, or if its keep is still under way. */
@@ -128,7 +135,7 @@ class Leasing {
   }
 
   /** Whether nothing but this lease has a claim on the thing. A program would take GONE for its ticket's answer. */
-  async isAlone({ place, lease }, timeoutMs) {
+  async isAlone({ place, protectingLease: lease }, timeoutMs) {
     const ask = () => this.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
     const askTwice = async () => {
       const first = await ask().catch((error) => (error.reason === "OWNER_UNKNOWN" ? {} : Promise.reject(error)));
@@ -187,19 +194,91 @@ class Leasing {
   /** As `make`, for a block with `fallback`. */
   async makeWithFallback(block, dir, how) {
     fallbackThings.checkFolder(dir ?? "");
-    const place = await this.#leaseBriefly(block, () => this.make(block, dir, how), { fallsBack: true });
-    if (place) {
-      const release = () => this.#endLeases(block);
-      block.fallbackThing = await fallbackThings.FallbackThing.leased(place, this, block.lease, release);
-    } else if (this.#foldersOfRows.size && this.#foldersOfRows.has(await realFolder(dir))) {
-      throw fallbackThings.rowsRefusal();
-    } else {
+    const location = await realFolder(dir);
+    const key = JSON.stringify([location, process.geteuid?.(), block.terms]);
+    if (await this.isDown()) this.#scratch.retireAll();
+    const lease = () => this.#makeInRoot(block, dir, key, how);
+    const inCurrent = await this.#makeInCurrent(block, key, how);
+    const place = inCurrent ?? (await this.#leaseBriefly(block, lease, { fallsBack: true }));
+    if (!place) {
+      this.#scratch.retireAll(); // the next blocks fall back, too
+      if (this.#foldersOfRows.has(location)) throw fallbackThings.rowsRefusal();
       const name = [how.prefix, drawName(), how.suffix].join("");
-      block.fallbackThing = await fallbackThings.FallbackThing.local(name, how.mode ?? undefined, how.isFolder);
+      block.fallbackThing = await FallbackThing.local(name, how.mode ?? undefined, how.isFolder);
+    } else if (block.lease) {
+      block.fallbackThing = await FallbackThing.leased(place, this, block.lease, () => this.#endLeases(block));
+      block.endsWithFallbackThing = true;
     }
     block.fallbackThings.push(block.fallbackThing);
-    block.mayRename = block.endsWithFallbackThing = Boolean(place);
+    block.mayRename = Boolean(place);
     return place ?? { root: "", path: block.fallbackThing.path };
+  }
+
+  /** Make the thing in the current scratch folder. Returns its place, or undefined if a new folder is needed. */
+  async #makeInCurrent(block, key, how) {
+    const folder = this.#scratch.joinCurrent(key);
+    try {
+      return folder && (await this.#makeInScratchFolder(block, folder, how));
+    } catch (error) {
+      if (error.code !== "ENOENT") throw error;
+      folder.retire(); // it must not be made again, because its cleanup may be over
+    }
+  }
+
+  /** The folder has counted the thing already. Its name extends the folder's, so that one marker serves all things. */
+  async #makeInScratchFolder(block, folder, how) {
+    const name = [how.prefix, path.basename(folder.realPath), drawCharacters(8), how.suffix].join("");
+    const making = FallbackThing.inScratchFolder(folder, this, name, how.mode ?? undefined, how.isFolder);
+    block.fallbackThing = await making.catch((error) => (folder.leave(), Promise.reject(error)));
+    block.isPart = true;
+    return { ...folder.place, path: `${folder.place.path}/${name}` };
+  }
+
+  /** In a new scratch folder, or with a lease of its own where `tempDir` is refused. */
+  async #makeInRoot(block, dir, key, how) {
+    if (!this.#scratch.mayOpen(key)) return this.make(block, dir, how);
+    const opening = this.#scratch.openings.get(key); // blocks that begin together wait for the folder of the first
+    if (opening) await this.#step(block, () => opening);
+    const place = opening && (await this.#makeInCurrent(block, key, how));
+    if (place) return place;
+    let folder;
+    try {
+      folder = await this.#scratch.open(key, () => this.#leaseScratchFolder(block, dir));
+    } catch (error) {
+      if (!REFUSES_FOLDER.test(error.reason)) throw error;
+      const own = await this.make(block, dir, how);
+      this.#scratch.noteRefusal(key);
+      return own;
+    }
+    return this.#makeInScratchFolder(block, folder, how);
+  }
+
+  async #leaseScratchFolder({ terms, briefWait }, dir) {
+    const own = { terms, briefWait, leases: [] };
+    const release = async () => {
+      await Promise.all(own.leases.map(leaveOptional));
+      this.#sessions.get(terms.ttlMs)?.blocks.delete(own);
+    };
+    try {
+      const place = await this.make(own, dir, { mode: FOLDER_MODE, isFolder: true, fallback: true });
+      letProcessEnd(own.lease);
+      return new ScratchFolder(place, await fs.realpath(places.locationOf(place)), own.lease, release);
+    } catch (error) {
+      release();
+      throw error;
+    }
+  }
+
+  /**
+   * At the end of a block, ask the cluster about its scratch folder's lease if a cleanup may have run (I13). The block
+   * waits only briefly for that, unless its thing has vanished.
+   */
+  async confirmScratchFolder({ fallbackThing, lease: ownLease, place }) {
+    const folder = !ownLease && fallbackThing?.scratchFolder;
+    if (!folder || !folder.lease.inDoubt) return;
+    const beat = () => beatNow(folder.lease);
+    const waiting = (await places.isNameGone(place)) ? beat() : new BriefWait(this.thread, false).run(beat);
+    await waiting.catch(() => {});
   }
 
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
@@ -303,13 +382,18 @@ class Leasing {
     const around = await fallbackThings.find(location, asked);
     const lease = () => this.#leaseOwner(block, asked);
     block.fallbackThing = around;
-    if (!around?.join(this)) {
+    const isCounted = around?.join();
+    if (isCounted) block.fallbackThings.push(around);
+    if (!isCounted && around?.scratchFolder) {
+      throw new GarbageTruckError("refused", describeAbsence(location), { reason: "GONE" }); // it is being deleted
+    }
+    if (!(isCounted && around.protectsBlocksOf(this))) {
       await this.admit();
       const isOwn = () => this.#liesInOpenBlock(location);
       return isOwn() ? this.unlessFailingFast(lease, undefined, isOwn) : lease();
     }
-    block.fallbackThings.push(around);
-    const place = around.isLeased && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
+    const hasOwnLease = around.isLeased && !around.scratchFolder;
+    const place = hasOwnLease && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
     if (place) return place;
     Object.assign(block, { lease: null, isPart: location !== around.path, isKept: false });
     return asked;

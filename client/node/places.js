@@ -3,11 +3,12 @@
 "use strict";
 
 const { randomUUID } = require("node:crypto");
-const { existsSync } = require("node:fs");
+const { closeSync, existsSync, open } = require("node:fs");
 const fs = require("node:fs/promises");
 const os = require("node:os");
 const path = require("node:path");
 const querystring = require("node:querystring");
+const { promisify } = require("node:util");
 const { invalid } = require("./error");
 const { HOST_FILE, machineOf } = require("./host");
 const { isOnSameMount, isSameFile, nfsTest, viewsOf } = require("./mounts");
@@ -341,10 +342,14 @@ function closedFolder(folders, uid, gids, isNew) {
   });
 }
 
-/** Make a new file or folder, and its missing parents. It is private, or has `mode` whatever the umask. */
-async function create(file, mode, isFolder) {
-  const make = () => (isFolder ? fs.mkdir(file, 0o700) : fs.writeFile(file, "", { flag: "wx", mode: 0o600 }));
-  await withParents(file, make, true).catch((error) => throwWithWriteRemedy(error, path.dirname(file)));
+/** Closing an unwritten file takes no time, so that needs no second trip to the thread pool. */
+const openDescriptor = promisify(open);
+
+/** Make a new file or folder, and by default its parents. It is private, or has `mode` whatever the umask. */
+async function create(file, mode, isFolder, { makesParents = true } = {}) {
+  const make = () => (isFolder ? fs.mkdir(file, 0o700) : openDescriptor(file, "wx", 0o600).then(closeSync));
+  const making = makesParents ? withParents(file, make, true) : make();
+  await making.catch((error) => throwWithWriteRemedy(error, path.dirname(file)));
   if (mode !== undefined) await fs.chmod(file, mode | ((await fs.stat(file)).mode & SET_GROUP));
 }
 

@@ -122,6 +122,11 @@ class Block {
     Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels: labelsOrProgram(labels) } });
   }
 
+  /** The lease of the thing's owner, which may be a scratch folder. */
+  get protectingLease() {
+    return this.lease ?? this.fallbackThing?.scratchFolder?.lease ?? null;
+  }
+
   /** `begin` protects the thing, and returns its place. */
   run(begin, body, signal) {
     return new Promise((resolve, reject) => this.#run(begin, body, signal, reject).then(resolve, reject));
@@ -148,6 +153,7 @@ class Block {
       }
       if (this.isHeldByRows) await this.leasing.thread.run("makeDurable", [locationOf(this.place)]);
       if (this.#endsTicket && !(await this.leasing.isDown())) await this.#confirmLease();
+      if (!this.renamedTo) await this.leasing.confirmScratchFolder(this);
       this.#requireAll(signal);
       if (this.#endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
@@ -162,7 +168,7 @@ class Block {
     signal?.throwIfAborted();
     if (this.renamedTo) return;
     for (const each of this.leases) each.signal.throwIfAborted();
-    for (const each of this.fallbackThings) each.requireLease();
+    for (const each of this.fallbackThings) each.requireLease(this.leasing);
   }
 
   async #runBody(body, signal) {
@@ -218,7 +224,7 @@ class Block {
     const { lease } = this;
     const isOver = lease && !lease.remainingMs && !lease.inDoubt;
     if (lease?.lost) throw lease.signal.reason;
-    for (const each of this.fallbackThings) each.requireLease();
+    for (const each of this.fallbackThings) each.requireLease(this.leasing);
     if (isOver && !this.isKept && !this.#keeping) throw invalid(method, "the block's lease was released before");
   }
 
@@ -272,7 +278,8 @@ class Block {
   /** Ask the cluster about an unconfirmed lease. */
   async #confirmLease(timeoutMs) {
     const late = () => (timeoutMs === undefined ? [] : [sleep(timeoutMs, 0, UNREF)]);
-    if (this.lease?.inDoubt) await Promise.race([beatNow(this.lease), ...late()]).catch(() => {});
+    const lease = this.protectingLease;
+    if (lease?.inDoubt) await Promise.race([beatNow(lease), ...late()]).catch(() => {});
   }
 
   /** Whether the block's lease is the only claim on the thing. */
@@ -410,7 +417,7 @@ class Temporary {
   }
 
   get lease() {
-    return this.#block.leases.at(-1) ?? null;
+    return this.#block.leases.at(-1) ?? this.#block.protectingLease;
   }
 
   keep(options) {

@@ -305,8 +305,9 @@ class Session(Openable):
 
     @property
     def is_idle(self) -> bool:
-        """True if the session has no leases, no acquires in flight and no queued calls. For internal use."""
-        return not (self._state.tracked or self._registration.owed or self._holdings.is_acquiring)
+        """True if the session has no leases in use, no acquires in flight and no queued calls. For internal use."""
+        is_in_use = any(each.wish is not Wish.RELEASE for each in self._state.tracked.copy().values())
+        return not (is_in_use or self._registration.owed or self._holdings.is_acquiring)
 
     @property
     def is_keeping(self) -> bool:

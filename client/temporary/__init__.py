@@ -19,14 +19,15 @@ the module with its rule, together with the block's `BlockState`:
 - A block ends in `ending`.
 - `leases_and_locks` takes and releases the lease and the file lock, in the right order.
 - `reading` takes the lease that makes an erasure of a permanent thing wait.
-- `fallback` has what a block does differently with a fallback thing.
+- `fallback` has what a block does differently with a fallback thing, and `scratch` how it makes one without a call.
 
 The rules build on these modules:
 
 - `state` has the `BlockState`, in which `calls` records the program's calls.
 - `running` lets the same steps serve `with` and `async with`.
 - `leasing` makes the requests to the cluster, and opens the sessions.
-- `fallback_things` counts the users of each fallback thing, and deletes those that have no lease.
+- `fallback_things` counts the users of each fallback thing, and deletes those without a lease of their own.
+- `scratch_folders` keeps the leased folders that fallback things share.
 - `places` examines, creates and locks local files and folders, and `results` has the file operations of `keep_as`.
 - `links` checks a thing before it outlives its block, and `open_files` flushes and syncs it.
 

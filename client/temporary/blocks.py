@@ -56,8 +56,8 @@ class AsyncTemporary(Protocol):
     def lease(self) -> Lease | None:
         """The block's lease, which has `lost` and `fencing_token`.
 
-        It is None if the file was already permanent, or if `fallback=True` has put it into the system's temporary
-        folder.
+        It is None if the file was already permanent. With `fallback=True` it is the lease of the folder above, or None
+        in the system's temporary folder.
         """
 
     def __fspath__(self) -> str: ...
@@ -150,8 +150,9 @@ class AsyncTemporary(Protocol):
     async def end_ticket(self) -> None:
         """End the ticket that was passed to `use`, so that the file can be deleted after this block.
 
-        Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
-        cluster does not respond, the client ends the ticket later, or the ticket expires.
+        Call it last, once the result of your work is saved. The block itself protects the file until it ends. The
+        request waits up to 50 ms for that end. If the cluster does not respond, the client ends the ticket later, or
+        the ticket expires.
 
         Raises:
             InvalidArgument: The block was not entered with a ticket.
@@ -204,10 +205,10 @@ class Temporary(ShortTracebacks, ABC):
     def lease(self) -> Lease | None:
         """The block's lease, which has `lost` and `fencing_token`.
 
-        It is None if the file was already permanent, or if `fallback=True` has put it into the system's temporary
-        folder.
+        It is None if the file was already permanent. With `fallback=True` it is the lease of the folder above, or None
+        in the system's temporary folder.
         """
-        lease_blocks = self._state.list_lease_blocks()
+        lease_blocks = self._state.lease_holder.list_lease_blocks()
         return lease_blocks[-1].lease if lease_blocks else None
 
     def __fspath__(self) -> str:
@@ -347,8 +348,9 @@ class Temporary(ShortTracebacks, ABC):
     def end_ticket(self) -> None:
         """End the ticket that was passed to `use`, so that the file can be deleted after this block.
 
-        Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
-        cluster does not respond, the client ends the ticket later, or the ticket expires.
+        Call it last, once the result of your work is saved. The block itself protects the file until it ends. The
+        request waits up to 50 ms for that end. If the cluster does not respond, the client ends the ticket later, or
+        the ticket expires.
 
         Raises:
             InvalidArgument: The block was not entered with a ticket.

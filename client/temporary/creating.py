@@ -1,7 +1,7 @@
 """The beginning of a `temp_dir` or `temp_file` block: it leases a drawn name, and then creates the folder or file.
 
-A new thing is leased before it is created, and is created only where the cluster can delete it. The exception is a
-block with `fallback=True` that gets no response from the cluster (see `fallback`).
+A new thing is leased before it is created, and is created only where the cluster can delete it. A block with
+`fallback=True` has rules of its own (see `fallback`).
 """
 
 import base64
@@ -18,6 +18,8 @@ from garbagetruck.client.temporary import fallback, fallback_things, leases_and_
 from garbagetruck.client.temporary.fallback_things import FallbackThing
 from garbagetruck.client.temporary.leasing import Folder
 from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.temporary.scratch import FOLDER_MODE
+from garbagetruck.client.temporary.scratch_folders import ScratchFolder
 from garbagetruck.client.temporary.state import BlockState, Held
 from garbagetruck.v1.temporary_pb2 import Place
 
@@ -56,19 +58,28 @@ class Creation:
         block = self._block
         location = "" if self._folder is None else places.resolve_location(self._folder, "dir")
         if self._has_fallback:
-            return fallback.create(block, location, partial(self._create_in_root, location), self._create_local)
+            return fallback.create(block, location, self)
         if not block.is_kept_as:  # `keep_as` saves finished work, so its copy is tried even during an outage
             block.leasing.caller.connection.outage.raise_if_down()
-        return self._create_in_root(location)
+        return self.create_in_root(location)
 
-    def _draw_name(self) -> str:
-        random_part = base64.b32encode(self._block.leasing.caller.world.new_secret(10)).decode().lower()[:13]
-        return f"gt0{random_part}".join(self._affixes)
+    def _draw_name(self, start: str = "gt0", characters: int = 13) -> str:
+        random_part = base64.b32encode(self._block.leasing.caller.world.new_secret(10)).decode().lower()
+        return (start + random_part[:characters]).join(self._affixes)
 
-    def _create_local(self) -> FallbackThing:
+    def create_local(self) -> FallbackThing:
         return FallbackThing.create_local(self._draw_name(), self._mode, is_folder=self._is_folder)
 
-    async def _create_in_root(self, location: str) -> None:
+    def create_in_scratch_folder(self, folder: ScratchFolder) -> FallbackThing:
+        """Create the thing under a name that extends the folder's own, so that one marker serves all its things."""
+        name = self._draw_name(folder.name, characters=8)
+        return FallbackThing.create_in(folder, name, self._mode, is_folder=self._is_folder)
+
+    async def create_scratch_folder(self, location: str, block: BlockState) -> None:
+        creation = Creation(block, None, prefix="", suffix="", mode=FOLDER_MODE, is_folder=True, has_fallback=True)
+        await creation.create_in_root(location)
+
+    async def create_in_root(self, location: str) -> None:
         """Ask the cluster which cleanup applies in the folder `location`, and lease and create the thing there.
 
         The response is cached. An empty `location` means the cluster's default root.

@@ -23,6 +23,7 @@ from garbagetruck.client.temporary import (
     leases_and_locks,
     open_files,
     places,
+    scratch,
 )
 from garbagetruck.client.temporary.calls import Stage
 from garbagetruck.client.temporary.state import BlockState
@@ -49,11 +50,14 @@ async def _give_up_things(block: BlockState, error: BaseException | None) -> Non
         return
     used = block.fallback_things
     unused = fallback.leave_things(block)
+    connection = block.leasing.caller.connection
     try:
         await _end_leases(block, error)
         if error is None and not (block.calls.renamed_to or is_forked()):
+            if connection.is_open and may_block_this_thread():
+                await scratch.confirm_folder(block)
             for each in used:
-                each.require_lease()
+                each.require_lease(connection)
     finally:
         await fallback_things.delete_or_release_all(unused, on_thread=block.runner.may_suspend())
 
@@ -69,6 +73,9 @@ async def _end_leases(block: BlockState, error: BaseException | None) -> None:
         if was_open:
             # The client is closed, so this only reports the loss.
             await leases_and_locks.release_in_reverse(block.list_lease_blocks(), error)
+        return
+    if not (block.calls or any(each.lease_block or each.reading for each in block.held)):
+        block.leasing.blocks.discard(block)
         return
     thing = block.held[-1]
     # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.

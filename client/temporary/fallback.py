@@ -1,41 +1,72 @@
 """How a block creates, joins and leaves a fallback thing, for which it never waits long for the cluster.
 
-The cluster gets about a second to grant a lease. Without a response, a new thing is created in the system's temporary
-folder, and a `use` goes on without a lease of its own. `fallback_things` counts the blocks that use each thing, and
-ends the thing after the last of them.
+Most new things go into a scratch folder that is leased already (see `scratch`). Otherwise the cluster gets about a
+second to grant a lease. Without a response, a new thing is created in the system's temporary folder, and a `use` goes
+on without a lease of its own. `fallback_things` counts the blocks that use each thing, and ends the thing after the
+last of them.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from typing import Protocol
 
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.connection.outage import NoAnswerInTime
-from garbagetruck.client.temporary import fallback_things, leases_and_locks
+from garbagetruck.client.errors import InvalidArgument, PermissionDenied
+from garbagetruck.client.temporary import fallback_things, leases_and_locks, scratch
 from garbagetruck.client.temporary.fallback_things import FallbackThing
+from garbagetruck.client.temporary.scratch_folders import ScratchFolder
 from garbagetruck.client.temporary.state import BlockState, Held
 from garbagetruck.v1.temporary_pb2 import Place
 
 
-async def create(
-    block: BlockState,
-    location: str,
-    create_in_root: Callable[[], Awaitable[None]],
-    create_local: Callable[[], FallbackThing],
-) -> None:
-    """Create the thing in a root if the cluster responds quickly, and else in the system's temporary folder."""
+class Maker(Protocol):
+    """The ways to create the thing of one block."""
+
+    async def create_in_root(self, location: str) -> None:
+        """Lease the thing, and create it in the folder `location`."""
+
+    async def create_scratch_folder(self, location: str, block: BlockState) -> None:
+        """Lease and create a folder in `location`, as the thing of another block."""
+
+    def create_in_scratch_folder(self, folder: ScratchFolder) -> FallbackThing: ...
+    def create_local(self) -> FallbackThing: ...
+
+
+async def create(block: BlockState, location: str, maker: Maker) -> None:
+    """Create the thing in a root if that needs no long wait, and else in the system's temporary folder."""
     fallback_things.reject_bucket_location(location)
-    if await _try_lease_quickly(block, create_in_root, falls_back=True):
+    key = scratch.build_key(block, location)
+    if scratch.try_create_in_current(block, key, maker.create_in_scratch_folder):
+        return
+    if await _try_lease_quickly(block, partial(_create_in_root, block, location, key, maker), falls_back=True):
         held = block.held[-1]
-        assert held.lease_block is not None
-        made = FallbackThing.register_leased(block.path, block.leasing.caller.connection, held.lease_block, held.lock)
+        if held.lease_block is not None:
+            connection = block.leasing.caller.connection
+            held.fallback_thing = FallbackThing.register_leased(block.path, connection, held.lease_block, held.lock)
+            block.fallback_things.append(held.fallback_thing)
     elif location in block.leasing.folders_of_rows:
         raise fallback_things.build_rows_error()
     else:
-        made = create_local()
-    block.fallback_things.append(made)
-    if not made.is_leased:
-        block.held.append(Held(build_message("", Place, path=made.path)))
-    block.held[-1].fallback_thing = made
+        made = maker.create_local()
+        block.fallback_things.append(made)
+        block.held.append(Held(build_message("", Place, path=made.path), fallback_thing=made))
+
+
+async def _create_in_root(block: BlockState, location: str, key: Hashable, maker: Maker) -> None:
+    """Create the thing in a new scratch folder, or with a lease of its own where `temp_dir` is refused."""
+    folders = block.leasing.scratch
+    if not folders.may_open(key):
+        await maker.create_in_root(location)
+        return
+    with suppress(InvalidArgument, PermissionDenied):
+        create_folder = partial(maker.create_scratch_folder, location)
+        await scratch.create_in_new(block, key, create_folder, maker.create_in_scratch_folder)
+        return
+    await maker.create_in_root(location)
+    folders.note_refusal(key)
 
 
 async def protect_path(
@@ -43,13 +74,12 @@ async def protect_path(
 ) -> None:
     """Protect a path that belongs to the fallback thing of another block, which this block has `joined`.
 
-    A lease is taken only if the cluster grants it quickly. The lease is optional, because this process does not release
-    that thing until this block has ended.
+    A thing with a lease of its own is also leased, if the cluster grants that quickly. The lease is optional, because
+    this process does not release that thing until this block has ended.
     """
-    block.fallback_things.append(joined)
-    is_leased = joined.is_leased and await _try_lease_quickly(block, lease, falls_back=False)
-    if not is_leased:
-        joined.require_lease()
+    has_own_lease = joined.is_leased and joined.scratch_folder is None
+    if not (has_own_lease and await _try_lease_quickly(block, lease, falls_back=False)):
+        joined.require_lease(block.leasing.caller.connection)
         block.held.append(Held(asked, is_part))
 
 

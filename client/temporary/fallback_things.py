@@ -1,8 +1,13 @@
 """Manages *fallback things*: the files and folders of `temp_file` and `temp_dir` blocks with `fallback=True`.
 
-If the cluster responds, such a thing is leased in a root as usual. Otherwise it *falls back*: it is created in the
-system's temporary folder, and this process deletes it. In both cases the thing lasts until its own block and every
-`use` of it in this process have ended (I15). So such a `use` works without the cluster.
+Such a thing lies in one of three places:
+
+- Usually it is in a leased scratch folder, and this process deletes it.
+- Where no folder can be leased, it is leased itself, and the cluster deletes it.
+- Without a response from the cluster it *falls back* to the system's temporary folder, and this process deletes it.
+
+In all cases the thing lasts until its own block and every `use` of it in this process have ended (I15). So such a `use`
+works without the cluster.
 """
 
 import asyncio
@@ -29,6 +34,7 @@ from garbagetruck.client.connection.outage import fallback_logger
 from garbagetruck.client.errors import InvalidArgument, TargetOverlaps, invalid
 from garbagetruck.client.session.holdings import Block
 from garbagetruck.client.temporary import places
+from garbagetruck.client.temporary.scratch_folders import ScratchFolder
 from garbagetruck.v1.temporary_pb2 import Place
 
 RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
@@ -37,11 +43,11 @@ RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
 The value is a JSON object that maps each folder's path to whether the folder is leased.
 """
 MARKER_PREFIX = ".garbagetruck-scratch-"
-"""The name prefix of a marker file, which makes other processes refuse to `use` a file or folder that has no lease.
+"""The name prefix of a marker file, which makes other processes refuse to `use` a thing that this process deletes.
 
-If the cluster does not respond, a block with `fallback=True` puts its file or folder in the system's temporary folder.
-The marker is put beside that path only if the temporary folder is inside a root or a leased folder, as under
-`garbagetruck run`. Elsewhere no marker is needed, because the nodes themselves refuse the `use`.
+The marker lies beside the thing. In a scratch folder it stays until the folder goes. A thing that has fallen back gets
+one only if the system's temporary folder is inside a root or a leased folder, as under `garbagetruck run`. Elsewhere no
+marker is needed, because the nodes themselves refuse the `use`.
 """
 
 NESTING_BYTES_MAX = 400
@@ -66,6 +72,7 @@ class FallbackThing:
     def __init__(self, path: str, *, is_leased: bool) -> None:
         self.path = path
         self.is_leased = is_leased
+        self.scratch_folder: ScratchFolder | None = None
         self._block: Block | None = None
         self._client: object = None
         """The client that holds the thing's lease. None if there is no lease, or `garbagetruck run` holds it."""
@@ -96,6 +103,30 @@ class FallbackThing:
         return made
 
     @classmethod
+    def create_in(cls, folder: ScratchFolder, name: str, mode: int | None, *, is_folder: bool) -> Self:
+        """Create a file or folder in a scratch folder that has counted it, and register and return it."""
+        path = Path(folder.real_path, name)
+        made = cls(str(path), is_leased=True)
+        made.scratch_folder = folder
+        made._block = folder.lease_block
+        made._client = folder.block.leasing.caller.connection
+        if (marker := _marker_name(name)) not in folder.markers:
+            path.with_name(marker).touch()
+            folder.markers.add(marker)
+        places.create_file_or_folder(path, mode, is_folder=is_folder, with_parents=False)
+
+        def delete() -> None:
+            try:
+                if not folder.lease_block.has_crashed:  # a test that simulates a crash expects the thing to stay
+                    _delete(path, made._pid)
+            finally:
+                folder.leave()
+
+        made.end = delete
+        _OPEN[made.path] = made
+        return made
+
+    @classmethod
     def create_local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
         """Create an unleased file or folder in the system's temporary folder, and register and return it.
 
@@ -108,10 +139,10 @@ class FallbackThing:
         needs_marker = DRAWN_NAME.search(str(path.parent)) or places.split_into_root_and_path(str(path.parent)).root
         places.create_file_or_folder(path, mode, is_folder=is_folder)
         made = cls(str(path), is_leased=False)
-        at_exit = weakref.finalize(made, _delete, path, made._pid)
+        at_exit = weakref.finalize(made, _delete, path, made._pid, with_marker=True)
 
         def delete() -> None:
-            _delete(path, made._pid)
+            _delete(path, made._pid, with_marker=True)
             at_exit.detach()
 
         if needs_marker:
@@ -125,20 +156,22 @@ class FallbackThing:
         """True if more than one `with` block uses the file or folder."""
         return self._blocks > 1
 
-    def require_lease(self) -> None:
-        """Raise `LeaseLost` if the lease is lost, unless a test has simulated the holder's crash."""
+    def protects_blocks_of(self, client: object) -> bool:
+        """Return False if the lease belongs to another client, which the program may close at any time."""
+        return self._client in (None, client)
+
+    def require_lease(self, client: object) -> None:
+        """Raise `LeaseLost` if a lease of this client is lost, unless a test has simulated the holder's crash."""
         block = self._block
-        if block is not None and block.lease.lost.is_set() and not block.has_crashed:
+        if block is not None and self._client is client and block.lease.lost.is_set() and not block.has_crashed:
             raise block.lease.loss()
 
-    def join(self, client: object) -> bool:
-        """Count a `with` block of `client` as another user of the file or folder, and return True.
+    def join(self) -> bool:
+        """Count a `with` block as another user of the file or folder, and return True.
 
-        Return False if counting the block would not protect the file. That is the case if all earlier users have left,
-        or if this is a forked child. It is also the case if the lease belongs to another client, which the program may
-        close at any time.
+        Return False if all earlier users have left, or if this is a forked child.
         """
-        if os.getpid() != self._pid or self._client not in (None, client):
+        if os.getpid() != self._pid:
             return False
         with self._lock:
             if self._blocks == 0:
@@ -161,7 +194,7 @@ class FallbackThing:
 def find_containing_thing(location: str, place: Place) -> FallbackThing | None:
     """Return the open `fallback=True` file or folder that is at the real path `location` or contains it, or else None.
 
-    Raises `InvalidArgument` if that file or folder belongs to another process and has no lease.
+    Raises `InvalidArgument` if another process will delete that file or folder itself.
 
     The search through the parent folders stops at the root that contains `location`. A root may itself lie inside a
     `fallback=True` folder, as with a test cluster under `run --fallback`, but its files have their own leases.
@@ -183,7 +216,11 @@ def find_containing_thing(location: str, place: Place) -> FallbackThing | None:
 
 
 def _marker_path(thing: Path) -> Path:
-    return thing.with_name(MARKER_PREFIX + "".join(DRAWN_NAME.findall(thing.name)))
+    return thing.with_name(_marker_name(thing.name))
+
+
+def _marker_name(name: str) -> str:
+    return MARKER_PREFIX + "".join(DRAWN_NAME.findall(name))
 
 
 async def delete_or_release_all(unused: list[FallbackThing], *, on_thread: bool) -> None:
@@ -274,10 +311,10 @@ def build_fallback_forbids_error(field: str, problem: str, remedy: str) -> Inval
 # -- Deleting ----------------------------------------------------------------------------------------------------------
 
 
-def _delete(path: Path, owner_pid: int) -> None:
-    """Delete a `fallback=True` file or folder that has no lease. In a forked child, do nothing.
+def _delete(path: Path, owner_pid: int, *, with_marker: bool = False) -> None:
+    """Delete a `fallback=True` file or folder that has no lease of its own.
 
-    A failure is only logged, because the program has already finished its work with the file.
+    In a forked child, do nothing. A failure is only logged, because the program has finished its work with the file.
     """
     if os.getpid() != owner_pid:
         return
@@ -286,7 +323,8 @@ def _delete(path: Path, owner_pid: int) -> None:
             path.unlink(missing_ok=True)
         else:
             _delete_folder(path)
-        _marker_path(path).unlink(missing_ok=True)
+        if with_marker:
+            _marker_path(path).unlink(missing_ok=True)
     except (OSError, RecursionError) as error:
         fallback_logger.warning("%s could not be deleted, so delete it yourself: %s", path, error)
 

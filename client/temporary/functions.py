@@ -47,9 +47,9 @@ class TemporaryCalls(ShortTracebacks, ABC):
             ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
                 cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
             labels: Key-value labels for the lease. The default is a label that names this program.
-            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
-                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a file, and a path in a
-                root.
+            fallback: Whether the folder is private scratch. Such a block makes no call, deletes the folder at once, and
+                uses the system's temporary folder during an outage. It refuses `keep`, `hand_over` and buckets. Its
+                `keep_as` accepts only a file, and a path in a root.
 
         Returns:
             A context manager that creates the folder on entering, and has its `path`.
@@ -104,8 +104,9 @@ class TemporaryCalls(ShortTracebacks, ABC):
             ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
                 cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
             labels: Key-value labels for the lease. The default is a label that names this program.
-            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
-                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a path in a root.
+            fallback: Whether the file is private scratch. Such a block makes no call, deletes the file at once, and
+                uses the system's temporary folder during an outage. It refuses `keep`, `hand_over` and buckets. Its
+                `keep_as` accepts only a path in a root.
 
         Returns:
             A context manager that creates the file on entering, and has its `path`. It is not an open file.

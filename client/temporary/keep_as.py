@@ -78,7 +78,7 @@ async def run(block: BlockState, call: Call, typed: Path, mode: int | None, time
     block.require_open_and_not_renamed("keep_as")
     block.require_lease("keep_as")
     if places.is_missing(block.place):  # a cleanup may have deleted the source
-        await block.runner.run(block.confirm_lease(timeout))
+        await block.runner.run(block.lease_holder.confirm_lease(timeout))
     named = places.use_callers_root_spelling(destination, typed)
     if block.place.root and not destination.root:
         # The destination must be on the same mount as the source, where the source's root is visible. So that mount
@@ -146,10 +146,11 @@ class KeepAs:
         """
         block = self.block
         block.require_lease("keep_as")
-        if block.lease_block is None or not _may_rename(block):
+        holder = block.lease_holder
+        if holder.lease_block is None or not _may_rename(block):
             return False
         is_alone = await block.runner.run(
-            block.leasing.is_alone(block.place, block.session, block.lease_block.lease, self.timeout)
+            block.leasing.is_alone(block.place, holder.session, holder.lease_block.lease, self.timeout)
         )
         block.require_lease("keep_as")
         return is_alone and _may_rename(block)  # another task may have called `hand_over` during the request
@@ -182,10 +183,11 @@ class KeepAs:
 
     async def _note_copy(self, block: BlockState) -> None:
         """Have the block's file skip the trash. A failure is only logged, because the job's result matters more."""
-        if block.lease_block is None or not self.destination.root:
+        lease_block = block.lease_holder.lease_block
+        if lease_block is None or not self.destination.root:
             return
         try:
-            await block.runner.run(block.leasing.note_copy(block.lease_block.lease, self.timeout))
+            await block.runner.run(block.leasing.note_copy(lease_block.lease, self.timeout))
         except GarbageTruckError as error:
             logger.warning("%s may go to the trash, where an erasure of its copy misses it: %s", block, error)
 

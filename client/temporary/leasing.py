@@ -40,6 +40,7 @@ from garbagetruck.client.records.leases import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, retrieve_exception
 from garbagetruck.client.temporary import places
+from garbagetruck.client.temporary.scratch_folders import ScratchFolders
 from garbagetruck.client.world import default_holder_name
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
@@ -98,6 +99,7 @@ class Leasing:
         """The cache of `find_folder` responses. Any thread may change it."""
         self.folders_of_rows: set[str] = set()
         """The folders that were in a place whose files rows hold when the cluster last said so. "" is the default."""
+        self.scratch = ScratchFolders(caller.connection)
         self._warned: set[str] = set()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
@@ -367,7 +369,7 @@ class Leasing:
         """
         connection = self.caller.connection
         try:
-            await self._get_or_open_session(ttl_s, asked.ticket)
+            _ = await self._get_or_open_session(ttl_s, asked.ticket)
             if connection.feature_level < BY_TICKET_LEVEL:
                 return False
             await self.acquire(asked, ttl_s, note)
@@ -439,6 +441,7 @@ class Leasing:
 
         Return the function that lets them go on. Call it on the client's thread, once the client has reopened.
         """
+        self.scratch.retire_all()
         connection = self.caller.connection
         was_suspected = connection.outage.is_suspected
         was_down = connection.outage.is_down

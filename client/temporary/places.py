@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 lazy from urllib.parse import quote
@@ -524,15 +524,17 @@ def _find_folder_denying_deletion(root: Path, last: Path, uid: int, gids: Collec
     return ""
 
 
-def create_file_or_folder(path: Path, mode: int | None, *, is_folder: bool) -> None:
-    """Create a file or folder, and any missing parents.
+def create_file_or_folder(path: Path, mode: int | None, *, is_folder: bool, with_parents: bool = True) -> None:
+    """Create a file or folder, and by default any missing parents.
 
     It gets the permissions `mode`, regardless of the umask. If `mode` is None, only its owner can access it.
     """
+    make = partial(path.mkdir, 0o700) if is_folder else partial(path.touch, 0o600, exist_ok=False)
     try:
-        create_with_parents(
-            path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True
-        )
+        if with_parents:
+            create_with_parents(path, make, like_root=True)
+        else:
+            make()
     except OSError as error:
         add_write_remedy(error, path.parent)
         raise

@@ -21,6 +21,7 @@ from garbagetruck.client.temporary.calls import Calls, Stage
 from garbagetruck.client.temporary.fallback_things import FallbackThing
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.running import Runner
+from garbagetruck.client.temporary.scratch_folders import ScratchFolder
 from garbagetruck.v1.temporary_pb2 import Place
 
 FORKED_IN_BLOCK = (
@@ -132,6 +133,18 @@ class BlockState:
         """The context manager of the thing's own lease, or None if the thing has no lease."""
         return self.held[-1].lease_block
 
+    @property
+    def scratch_folder(self) -> ScratchFolder | None:
+        """The scratch folder whose lease protects the thing, if the block has no lease of its own."""
+        thing = self.held[-1].fallback_thing if self.held and not self.lease_block else None
+        return thing.scratch_folder if thing else None
+
+    @property
+    def lease_holder(self) -> BlockState:
+        """The block that has the thing's lease, if there is one: this block, or that of its scratch folder."""
+        folder = self.scratch_folder
+        return folder.block if folder else self
+
     def list_lease_blocks(self) -> list[Block]:
         """Return the context managers of all leases that the block holds, oldest first."""
         return [each.lease_block for each in self.held if each.lease_block]
@@ -173,7 +186,7 @@ class BlockState:
         if self.lease_block is not None and self.lease_block.lease.lost.is_set():
             raise self.lease_block.lease.loss()
         for each in self.fallback_things:
-            each.require_lease()
+            each.require_lease(self.leasing.caller.connection)
 
     def describe_missing_await(self) -> str:
         """Return an error message if `hand_over` or `keep_as` was called without `await`, and else ""."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from garbagetruck.base.roots import DRAWN_NAME, TICKET_PREFIX
 from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
+from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.errors import (
     Gone,
     LeaseLost,
@@ -77,11 +78,16 @@ async def _try_lease_by_ticket(block: BlockState) -> bool:
 async def _protect_location(block: BlockState, location: str, asked: Place) -> None:
     """Protect one location from deletion, normally by leasing the resource whose cleanup would delete it.
 
-    If the location belongs to an open fallback thing, the block is counted as a user of that thing instead.
+    If the location belongs to an open fallback thing, the block is counted as a user of that thing. That is enough,
+    unless the thing's lease belongs to another client.
     """
     connection = block.leasing.caller.connection
     around = fallback_things.find_containing_thing(location, asked)
-    if around is not None and around.join(connection):
+    if around is not None and around.join():
+        block.fallback_things.append(around)
+    elif around is not None and around.scratch_folder and not is_forked():  # its last user is deleting it
+        raise Gone(_describe_absence(location))
+    if around is not None and around in block.fallback_things and around.protects_blocks_of(connection):
         lease = partial(_lease_owning_resource, block, asked)
         await fallback.protect_path(block, around, asked, lease, is_part=location != around.path)
     else:

@@ -93,7 +93,7 @@ _CheckedItem = tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireIte
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
     await _prefetch_state_for_acquires(call, (request,))
-    place = ticket_acquires.complete(call, request)
+    place = ticket_acquires.complete(call, request) if ticket_acquires.is_incomplete(request) else None
     try:
         operation = _build_acquire_operation(call, request, call.request_id)
     except CallError as error:
@@ -153,14 +153,14 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
     response = lease_pb2.BatchAcquireResponse()
     sent: list[_CheckedItem] = []
     denied: list[lease_pb2.AcquireItem] = []
-    of_tickets: list[tuple[lease_pb2.AcquireResult, temporary_pb2.Place]] = []
+    places_by_ticket: dict[str, temporary_pb2.Place] = {}
     for position, item in enumerate(items):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         result = response.results.add()
         try:
-            if place := ticket_acquires.complete(call, item):
-                of_tickets.append((result, place))
+            if ticket_acquires.is_incomplete(item):
+                places_by_ticket[item.ticket] = ticket_acquires.complete(call, item)
             operation = _build_item_operation(call, item, position)
             if operation.session_id in foreign:
                 call.rights.deny(USE_SESSION, call.rights.grant.holders)
@@ -181,6 +181,16 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
         outcomes = await acquires.commit(call, [item for _, _, item in sent], operations)
     else:
         outcomes = await call.commit_items(operations)
+    await _fill_in_results(call, sent, outcomes, places_by_ticket)
+    return response
+
+
+async def _fill_in_results(
+    call: Call,
+    sent: Sequence[_CheckedItem],
+    outcomes: Sequence[Outcome | CallError],
+    places_by_ticket: Mapping[str, temporary_pb2.Place],
+) -> None:
     for position, (result, operation, item) in enumerate(sent):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
@@ -188,10 +198,9 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
             result.lease.CopyFrom(_acquired_lease_message(call, item, operation, outcomes[position]))
         except CallError as error:
             result.error.CopyFrom(error.status())
-    for result, place in of_tickets:
-        if result.HasField("lease"):
-            result.lease.place.CopyFrom(place)
-    return response
+        else:
+            if places_by_ticket and item.ticket in places_by_ticket:
+                result.lease.place.CopyFrom(places_by_ticket[item.ticket])
 
 
 async def _keep_earlier_things(call: Call, items: list[_CheckedItem]) -> list[_CheckedItem]:

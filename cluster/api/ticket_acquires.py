@@ -14,10 +14,12 @@ from garbagetruck.v1.lease_pb2 import AcquireItem, AcquireRequest
 from garbagetruck.v1.temporary_pb2 import Place
 
 
-def complete(call: Call, request: AcquireRequest | AcquireItem) -> Place | None:
-    """Fill in the ticket's resource and generation, and return the place of its thing. Leave other acquires alone."""
-    if request.resource or not request.ticket:
-        return None
+def is_incomplete(request: AcquireRequest | AcquireItem) -> bool:
+    return not request.resource and bool(request.ticket)
+
+
+def complete(call: Call, request: AcquireRequest | AcquireItem) -> Place:
+    """Fill in the ticket's resource and generation, and return the place of its thing. Raises `CallError`."""
     with suppress(CallError):
         if found := _find_owner(call, request.ticket):
             owner, place = found

@@ -81,16 +81,23 @@ def stopped(pid):
 # -- Blocks ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("fallback", [False, True])
-def test_i20_open_block_finishes_but_cannot_save_its_file(app, eraser, admin, folder, fallback):
-    with app.temp_file(folder, fallback=fallback) as file:
+def test_i20_open_block_finishes_but_cannot_save_its_file(app, eraser, admin, folder):
+    with app.temp_file(folder) as file:
         erasure = eraser.mark(file)
         refuses(GONE, app.use, file)
         refuses(BEING_CLEANED, file.keep_as, folder / "saved")
-        if not fallback:
-            refuses(CONFLICT, file.keep)
-            refuses(BEING_CLEANED, file.hand_over, "1h")
+        refuses(CONFLICT, file.keep)
+        refuses(BEING_CLEANED, file.hand_over, "1h")
         assert (contents(folder), holders(admin, file)) == ([file.path], [file.lease.holder])
+        assert standing(admin, folder / "saved") == "untracked"
+    eraser.finishes(erasure)
+    assert contents(folder) == []
+
+
+def test_i20_scratch_file_cannot_be_saved_from_a_marked_folder(app, eraser, admin, folder):
+    with app.temp_file(folder, fallback=True) as file:
+        erasure = eraser.mark(file.path.parent)
+        refuses(BEING_CLEANED, file.keep_as, folder / "saved")
         assert standing(admin, folder / "saved") == "untracked"
     eraser.finishes(erasure)
     assert contents(folder) == []

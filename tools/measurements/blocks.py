@@ -1,4 +1,4 @@
-"""Declares the table `blocks`: the scenarios `block` and `upload`, beside PostgreSQL and beside the last release."""
+"""Declares the tables of the scenarios `block`, `scratch` and `upload`, beside PostgreSQL and the last release."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -100,6 +100,31 @@ def _fast_lines(taken: Comparison, operations: str) -> list[Line]:
         taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
         taken.line("a caller's p50, without queueing", Rounds.time, "unqueued_p50_ms"),
     ]
+
+
+def scratch(plan: Plan) -> Table:
+    """Declare the table `scratch`: blocks with `fallback=True` in both clients, beside PostgreSQL."""
+    rounds, duration_s = plan.size((3, 5), (1, 1))
+    taken = plan.take(bench("scratch", 12 + 6 * (duration_s + 5), target="postgres", duration_s=duration_s), rounds)
+
+    def line(what: str, rate_per_s: int | None, figure: Callable[[Rounds, str], Figure], name: str) -> Line:
+        python, node, rival = (
+            figure(taken.where(target=each, asked_per_s=rate_per_s), name) for each in ("self", "self-node", POSTGRES)
+        )
+        return what, rival, python, (python / rival).ranged, node, (node / rival).ranged
+
+    return Table(
+        f"The rival is PostgreSQL {taken.where(target=POSTGRES).text('version')}, in {counted(rounds, 'round')} of"
+        f" {duration_s} s, in turns.",
+        ("what", "PostgreSQL with standbys", "Python", "against it", "Node.js", "against it"),
+        [
+            line(f"**{FAST} blocks a second:** processor time for each", FAST, Rounds.time, "cpu_ms_each"),
+            line("of that, the callers'", FAST, Rounds.time, "clients_cpu_ms_each"),
+            line("a caller's p50", FAST, Rounds.time, "p50_ms"),
+            line("**at full speed:** blocks a second", None, Rounds.number, "rate_per_s"),
+            line("processor time for each", None, Rounds.time, "cpu_ms_each"),
+        ],
+    )
 
 
 def spread(plan: Plan) -> Table:

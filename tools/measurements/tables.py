@@ -13,7 +13,7 @@ from garbagetruck.chaos.workload.sessions import SESSIONS
 from garbagetruck.cli.bench import lifecycle, scenarios
 from garbagetruck.cli.bench.cleanups import RENEWALS_PER_S
 from garbagetruck.cli.bench.workers import ORPHANS_PER_HOST
-from tools.measurements.blocks import blocks, spread
+from tools.measurements.blocks import blocks, scratch, spread
 from tools.measurements.commands import bench, chaos, disaster, long_test, script
 from tools.measurements.figures import Declaration, Figure, Plan, Rounds, Table
 from tools.measurements.survey import survey
@@ -486,6 +486,7 @@ TABLES: Mapping[str, Declaration] = {
         survey,
         expiry,
         blocks,
+        scratch,
         spread,
         postgres,
         etcd,

@@ -1,1 +1,1 @@
-"""The benchmark scenarios `block` and `upload`: several programs, each with one synchronous call at a time."""
+"""The benchmark scenarios `block`, `scratch` and `upload`: several programs, each with one call at a time."""

@@ -1,4 +1,4 @@
-"""One calling process of the scenarios `block` and `upload`.
+"""One calling process of the scenarios `block`, `scratch` and `upload`.
 
 The Python of another checkout runs this file's text. It may therefore import only the standard library, and use only
 what GarbageTruck 0.8 offers its users.
@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import repeat
 from pathlib import Path
 
 import garbagetruck
@@ -26,6 +27,14 @@ Operation = Callable[[], Path]
 
 def run_block(truck: garbagetruck.SyncTruck) -> Path:
     with truck.temp_file() as temporary:
+        temporary.path.write_bytes(CONTENT)
+        return temporary.path
+
+
+def run_scratch(truck: garbagetruck.SyncTruck) -> Path:
+    with truck.temp_file(fallback=True) as temporary:
+        if temporary.lease is None:
+            raise RuntimeError("a block has fallen back, so the cluster would not clean up after it")
         temporary.path.write_bytes(CONTENT)
         return temporary.path
 
@@ -49,15 +58,19 @@ def follow_schedules(operation: Operation, version: str) -> None:
         _say("null")
 
 
-def follow_schedule(operation: Operation, times_ns: Sequence[int], until_ns: int) -> None:
-    """Begin an operation at each time, or as soon as the previous one has ended. Begin none after `until_ns`."""
-    for due_ns in times_ns:
-        time.sleep(max(0, due_ns - time.perf_counter_ns()) / 1e9)
+def follow_schedule(operation: Operation, times_ns: Sequence[int] | None, until_ns: int) -> None:
+    """Begin an operation at each time, or as soon as the previous one has ended. Begin none after `until_ns`.
+
+    Without times, never pause.
+    """
+    for due_ns in repeat(None) if times_ns is None else times_ns:
+        if due_ns is not None:
+            time.sleep(max(0, due_ns - time.perf_counter_ns()) / 1e9)
         began_ns = time.perf_counter_ns()
         if began_ns > until_ns:
             return
         path = operation()
-        _say(json.dumps([due_ns, began_ns, time.perf_counter_ns(), str(path)]))
+        _say(json.dumps([due_ns or began_ns, began_ns, time.perf_counter_ns(), str(path)]))
 
 
 def _say(line: str) -> None:
@@ -66,7 +79,7 @@ def _say(line: str) -> None:
 
 def main(scenario: str, endpoints: str) -> None:
     with garbagetruck.connect_sync(endpoints, namespace=NAMESPACE) as truck:
-        operation = partial(run_block if scenario == "block" else run_upload, truck)
+        operation = partial({"block": run_block, "scratch": run_scratch, "upload": run_upload}[scenario], truck)
         follow_schedules(operation, garbagetruck.__version__)
 
 

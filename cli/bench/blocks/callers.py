@@ -51,12 +51,12 @@ class Callers:
     _unread: dict[int, bytes] = field(default_factory=dict)
     """The incomplete last line of each process, by pid."""
 
-    def begin(self, times_ns: Sequence[int], until_ns: int) -> None:
-        """Deal the times out to the processes in turn."""
+    def begin(self, times_ns: Sequence[int] | None, until_ns: int) -> None:
+        """Deal the times out to the processes in turn. Without times, they never pause."""
         self.busy = len(self.processes)
         for number, process in enumerate(self.processes):
             assert process.stdin is not None
-            schedule = {"times_ns": times_ns[number :: len(self.processes)], "until_ns": until_ns}
+            schedule = {"times_ns": times_ns and times_ns[number :: len(self.processes)], "until_ns": until_ns}
             with contextlib.suppress(BrokenPipeError):  # `collect` reports why the process has ended
                 os.write(process.stdin.fileno(), json.dumps(schedule).encode() + b"\n")
 

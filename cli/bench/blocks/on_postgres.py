@@ -1,4 +1,4 @@
-"""Runs the scenarios `block` and `upload` on PostgreSQL with two standbys, and the reaper of `bench/postgres.py`.
+"""Runs the scenarios of this folder on PostgreSQL with two standbys, and the reaper of `bench/postgres.py`.
 
 The primary and the reaper count as the leader, and the standbys as the followers.
 """

@@ -1,6 +1,6 @@
 """One calling process that protects its files with rows of PostgreSQL, as a program without GarbageTruck would.
 
-Each statement is a commit of its own. A block needs two. An upload needs four, where GarbageTruck has seven calls,
+Each statement is a commit of its own. A block needs two. An upload needs four, where GarbageTruck has five calls,
 because one row stands for the ticket and for both leases. The work on files is the same as that of our client.
 """
 
@@ -69,5 +69,5 @@ def main(scenario: str, root: str, dsn: str, password_file: str) -> None:
     # As for the reaper: a new table has no statistics, so the planner might choose a sequential scan.
     connecting = asyncpg.connect(dsn, password=password, server_settings={"enable_seqscan": "off"})
     table = Table(loop, loop.run_until_complete(connecting), Path(root))
-    operation = partial(run_block if scenario == "block" else run_upload, table)
+    operation = partial(run_upload if scenario == "upload" else run_block, table)
     follow_schedules(operation, table.connection.get_settings().server_version.split()[0])

@@ -17,6 +17,8 @@ from garbagetruck.cli.bench.load import WARM_UP_S, Cost, Row, Run, Samples, fail
 
 RATES_PER_S = (0, 20, 200)
 """The rates of all callers together. At 0 they have made no call yet."""
+SCRATCH_RATES_PER_S = (200, None)
+"""The rates of the scenario `scratch`. None means as fast as possible."""
 POLL_S = 0.01
 GONE_S_MAX = 60.0
 """How long after the load the last file may still exist."""
@@ -78,17 +80,18 @@ class Files:
 
 async def measure_rates(run: Run, system: System, callers: Callers) -> list[Row]:
     """Return a row for each rate. Raises `BenchError` if a call fails, or a file is left."""
-    return [await _measure_rate(run, system, callers, rate_per_s) for rate_per_s in RATES_PER_S]
+    rates = SCRATCH_RATES_PER_S if run.scenario == "scratch" else RATES_PER_S
+    return [await _measure_rate(run, system, callers, rate_per_s) for rate_per_s in rates]
 
 
-async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: int) -> Row:
-    run.print_progress(f"{run.target} at {rate_per_s} a second")
+async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: int | None) -> Row:
+    run.print_progress(f"{run.target} at " + ("full speed" if rate_per_s is None else f"{rate_per_s} a second"))
     window_s = run.operations / rate_per_s if run.operations and rate_per_s else run.duration_s
     began_ns = time.perf_counter_ns()
-    opens_ns = began_ns + round((WARM_UP_S + (GRACE_S if rate_per_s else 0)) * NS_PER_S)
+    opens_ns = began_ns + round((WARM_UP_S + (0 if rate_per_s == 0 else GRACE_S)) * NS_PER_S)
     closes_ns = opens_ns + round(window_s * NS_PER_S)
     files = Files(callers, opens_ns, closes_ns)
-    callers.begin(plan_times((began_ns, closes_ns), rate_per_s), closes_ns)
+    callers.begin(None if rate_per_s is None else plan_times((began_ns, closes_ns), rate_per_s), closes_ns)
     await files.poll_until(opens_ns)
     first = await _read_counters(system, callers)
     await files.poll_until(closes_ns)
@@ -105,12 +108,12 @@ async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: 
         "late_p99_ms": files.measured.lateness.percentile_ms(0.99),
     }
     # Each caller may be in the middle of an operation when the window closes.
-    is_slow = len(within) + len(callers.processes) < KEPT_SHARE_MIN * rate_per_s * window_s
+    is_slow = len(within) + len(callers.processes) < KEPT_SHARE_MIN * (rate_per_s or 0) * window_s
     is_behind = (files.measured.lateness.percentile_ms(0.99) or 0) > LATE_MS_MAX
     if is_slow:
         run.print_progress(f"Warning: {run.target} reached only {row['rate_per_s']} of {rate_per_s} a second")
     if is_behind:
-        run.print_progress(f"Warning: the cleanups of {run.target} fell behind at {rate_per_s} a second")
+        run.print_progress(f"Warning: the cleanups of {run.target} fell behind at {row['rate_per_s']} a second")
     return row | {"rate_kept": not (is_slow or is_behind)}
 
 

@@ -69,10 +69,10 @@ def test_it_acts_as_tempfile_and_warns_once_for_each_outage(app, proxy, system_f
 
 
 @long
-def test_only_the_first_block_waits_and_the_program_ends_at_once(app, proxy):
+def test_only_the_first_block_waits_and_the_program_ends_at_once(app, proxy, folder):
     leased(app).leave()
     proxy.fault = "silence"
-    first_s, *later_s = (seconds_of(lambda: app.temp_dir(fallback=True).leave()) for _ in range(4))
+    first_s, *later_s = (seconds_of(lambda: app.temp_dir(folder, fallback=True).leave()) for _ in range(4))
     assert min(later_s) < 0.8 < first_s < WAIT_S_MAX
     assert seconds_of(app.process.rest) < WAIT_S_MAX
 
@@ -82,11 +82,11 @@ def test_outage_within_the_block_shows_no_error_and_no_long_wait(app, proxy, adm
     first = leased(app)
     second = leased(app)
     proxy.fault = "silence"
-    first_s = seconds_of(first.leave)
-    assert seconds_of(lambda: app.use(second / "part").leave()) + seconds_of(second.leave) < first_s < WAIT_S_MAX
-    assert holders(admin, first)
+    assert seconds_of(lambda: (first.leave(), app.use(second / "part").leave(), second.leave())) < WAIT_S_MAX
+    assert contents(first.path.parent) == []
+    assert holders(admin, first.path.parent)
     proxy.fault = ""
-    goes(first, second)
+    goes(first.path.parent)
 
 
 @long
@@ -95,9 +95,9 @@ def test_i13_scratch_that_was_cleaned_under_its_block_is_reported(app, proxy, ad
     proxy.fault = "cut"
     proxy.reconnect()
     app.temp_dir(fallback=True).leave()
-    until(lambda: not holders(admin, work))
+    until(lambda: not holders(admin, work.path.parent))
     with suppress(garbagetruck.Refused):  # in Node.js it has no lock, and may be gone by now
-        admin.cleanups.now(str(work), reason="despite its lock")
+        admin.cleanups.now(str(work.path.parent), reason="despite its lock")
     goes(work)
     proxy.fault = ""
     refuses("lost", work.leave)
@@ -155,7 +155,7 @@ def test_i17_it_is_private_whether_or_not_the_cluster_answers(fault, app, proxy,
 def test_i15_scratch_stays_until_its_last_use_has_ended(app, proxy, admin):
     in_root = leased(app)
     proxy.fault = "outage"
-    local = app.temp_dir(fallback=True)
+    local = app.temp_dir(fallback=True, ttl=20)  # other terms need another folder
     with app.use(in_root / "part"), app.use(local / "part"):
         in_root.leave()
         local.leave()
@@ -163,7 +163,8 @@ def test_i15_scratch_stays_until_its_last_use_has_ended(app, proxy, admin):
         with leased(app) as later:
             pass
         goes(later)
-        assert holders(admin, in_root)
+        assert holders(admin, in_root.path.parent)
+        assert in_root.path.exists()
         assert local.path.exists()
         with pytest.raises(garbagetruck.InvalidArgument), admin.use(local.path):  # I17: it is not called permanent
             pass

@@ -166,7 +166,7 @@ class Block:
         tickets = ("entered",) * self.has_ticket + ("made",) * self.tickets_made
         claims = ("kept",) if self.is_kept else tickets if self.is_tracked else ()
         is_spared = self.is_claimed or "restore" in self.faults  # I9
-        is_there = self.is_there and is_spared
+        is_there = self.is_there and is_spared and not self.has_fallback  # its own program deletes scratch
         return Outcome(tuple(said), end, self.was_there, claims, is_there, self.has_result, self.has_fallen_back)
 
 
