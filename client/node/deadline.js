@@ -5,11 +5,18 @@
 const os = require("node:os");
 
 const UPTIME_RESOLUTION_MS = 1000; // on the coarsest systems
+const READING_AGE_MS_MAX = 200;
 const CLOCK_CHECK_MS_MAX = 1000; // timers do not count suspend, so a wait reads the clocks at least this often
 const OVERDUE = "its TTL ran out before a renewal was acknowledged";
 
+/** The latest reading of the uptime, which is slow to read. A suspend outdates it, because the wall clock goes on. */
+let reading = { monotonicMs: -Infinity };
+
 function now() {
-  return { monotonicMs: Number(process.hrtime.bigint()) / 1e6, uptimeMs: os.uptime() * 1000 };
+  const [monotonicMs, wallMs] = [Number(process.hrtime.bigint()) / 1e6, Date.now()];
+  const ageMs = Math.max(monotonicMs - reading.monotonicMs, Math.abs(wallMs - reading.wallMs));
+  if (!(ageMs < READING_AGE_MS_MAX)) reading = { monotonicMs, wallMs, uptimeMs: os.uptime() * 1000 };
+  return { monotonicMs, uptimeMs: reading.uptimeMs + monotonicMs - reading.monotonicMs };
 }
 
 /** The monotonic clock may stop while the machine is suspended. The uptime goes on, but is coarse. */

@@ -4,7 +4,7 @@
 // - A session without blocks does not keep the process alive, and is closed when the process ends.
 "use strict";
 
-const { randomInt } = require("node:crypto");
+const { randomInt, randomUUID } = require("node:crypto");
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
@@ -36,8 +36,7 @@ const USED_BEFORE =
   "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
   "or two receivers share it; call handOver once for each receiver";
 
-const drawCharacters = (length) => Array.from({ length }, () => NAME_CHARACTERS[randomInt(32)]).join("");
-const drawName = () => `gt0${drawCharacters(13)}`;
+const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
 /** Unless the location has a temporary name, the program may have meant a resource. */
 function describeAbsence(location) {
@@ -227,7 +226,7 @@ class Leasing {
 
   /** The folder has counted the thing already. Its name extends the folder's, so that one marker serves all things. */
   async #makeInScratchFolder(block, folder, how) {
-    const name = [how.prefix, path.basename(folder.realPath), drawCharacters(8), how.suffix].join("");
+    const name = [how.prefix, folder.name, randomUUID().slice(-10), how.suffix].join("");
     const making = FallbackThing.inScratchFolder(folder, this, name, how.mode ?? undefined, how.isFolder);
     block.fallbackThing = await making.catch((error) => (folder.leave(), Promise.reject(error)));
     block.isPart = true;

@@ -5,7 +5,6 @@
 const { readFileSync } = require("node:fs");
 const fs = require("node:fs/promises");
 const path = require("node:path");
-const { shared } = require("./sharing");
 
 const MOUNTS = "/proc/self/mountinfo";
 const LOCAL_KINDS = /^(devtmpfs|overlay|proc|ramfs|rootfs|sysfs|tmpfs|zfs)$/; // no device, and no view of a folder
@@ -31,18 +30,21 @@ function noTable(error) {
   return [];
 }
 
-const readTable = shared(() => fs.readFile(MOUNTS, "utf8").then(tableOf, noTable));
+let latest = { text: "", table: [] };
 
-/** A mount point at or below the folder, if there is one. It blocks, so that it works while the process exits. */
-function mountPointWithin(folder) {
-  let table;
+/** It blocks, so that it works while the process exits. The kernel answers from memory, and mounts seldom change. */
+function readTable() {
   try {
-    table = tableOf(readFileSync(MOUNTS, "utf8"));
+    const text = readFileSync(MOUNTS, "utf8");
+    if (text !== latest.text) latest = { text, table: tableOf(text) };
+    return latest.table;
   } catch (error) {
-    table = noTable(error);
+    return noTable(error);
   }
-  return table.find(({ point }) => isWithin(point, folder))?.point;
 }
+
+/** A mount point at or below the folder, if there is one. */
+const mountPointWithin = (folder) => readTable().find(({ point }) => isWithin(point, folder))?.point;
 
 /** Go down the tree of mounts as the kernel does, because a mount hides those that were below its point before. */
 function mountIn(table, file) {
@@ -56,14 +58,14 @@ function mountIn(table, file) {
 
 /** Returns a function that tells whether a folder is on NFS, or nothing if no folder is. */
 async function nfsTest() {
-  const table = await readTable();
+  const table = readTable();
   return table.some(({ isNfs }) => isNfs) && ((folder) => Boolean(mountIn(table, folder)?.isNfs));
 }
 
-const mountOf = async (file) => mountIn(await readTable(), file);
+const mountOf = async (file) => mountIn(readTable(), file);
 
 async function isOnSameMount(one, other) {
-  const table = await readTable();
+  const table = readTable();
   return mountIn(table, one) === mountIn(table, other);
 }
 
@@ -74,7 +76,7 @@ async function isSameFile(...files) {
 
 /** The `mount` of a file, and its `others`: its paths in mounts that show more. `widest` is the mount of the last. */
 async function viewsOf(file) {
-  const table = await readTable();
+  const table = readTable();
   const mount = mountIn(table, file);
   const views = { mount, widest: mount, others: [] };
   if (!mount) return views;

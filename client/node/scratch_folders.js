@@ -5,6 +5,8 @@
 // and its lease is released when the last of its things has ended (I15). So a long block pins only its own folder.
 "use strict";
 
+const path = require("node:path");
+
 /** Others may pass through a scratch folder, so that the mode of each thing decides who can open it. */
 const FOLDER_MODE = 0o711;
 /** How long a folder stays current. Whatever a program has left in it can go only after that. */
@@ -33,6 +35,7 @@ class ScratchFolder {
   constructor(place, realPath, lease, release) {
     this.place = place;
     this.realPath = realPath;
+    this.name = path.basename(realPath);
     this.lease = lease;
     this.#release = release;
   }

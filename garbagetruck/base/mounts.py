@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -68,7 +69,13 @@ class Mount(NamedTuple):
 
 def read_mounts() -> list[Mount]:
     """Return all mounts that this process can see."""
-    return [_parse_mount(point, fields) for point, fields in read_table_rows(MOUNTS, 4) if "-" in fields]
+    return list(_parse_mounts(_read_table(MOUNTS)))
+
+
+@lru_cache(maxsize=1)
+def _parse_mounts(text: str) -> tuple[Mount, ...]:
+    """Parse the table. That takes far longer than reading it, and mounts seldom change."""
+    return tuple(_parse_mount(point, fields) for point, fields in _split_rows(text, 4) if "-" in fields)
 
 
 def find_mounts_of_device(device: int) -> list[Mount]:
@@ -97,11 +104,18 @@ def read_table_rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
 
     `column` is the index of the field that holds the folder. Nothing is yielded if the file cannot be read.
     """
+    return _split_rows(_read_table(table), column)
+
+
+def _read_table(table: str) -> str:
     try:
-        lines = Path(table).read_text(encoding="utf-8", errors="surrogateescape").split("\n")
+        return Path(table).read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
-        return
-    for line in lines:
+        return ""
+
+
+def _split_rows(text: str, column: int) -> Iterator[tuple[str, list[str]]]:
+    for line in text.split("\n"):
         fields = re.findall(r"[^ \t]+", line)
         if len(fields) > column and not fields[0].startswith("#"):
             folder = _decode_octal_escapes(fields[column]).rstrip("/") or "/"
