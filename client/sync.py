@@ -30,7 +30,7 @@ from garbagetruck.client.connection.portal import (
     make_sync_iterator,
     may_wait_for_block_exit,
 )
-from garbagetruck.client.connection.tracebacks import ShortTracebacks
+from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
 from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.foreground import make_blocking_until_signal
@@ -134,8 +134,14 @@ class SyncListing[T, S](ShortTracebacks):
         return Page(items, page.next_page_token, page.record_since_ms, page.record_since_wall_ms)
 
     def __iter__(self) -> Iterator[S]:
-        for item in self._portal.iterate(aiter(self._listing)):
-            yield self._wrap(self._portal, item)
+        page_token = ""
+        while True:
+            with short_traceback:
+                page = self.page(page_token)
+            yield from page.items
+            page_token = page.next_page_token
+            if not page_token:
+                return
 
 
 def _wrap_lease(portal: Portal, lease: Lease) -> SyncLease:

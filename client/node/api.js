@@ -40,13 +40,23 @@ function recordOf(type, value) {
   if (type instanceof protobuf.Enum) return wordOf(type, value);
   if (type.name === "CleanupSpec") return { ...value.parameters, handler: value.handler };
   const record = {};
-  for (const { name, repeated, resolvedType } of type.fieldsArray) {
-    const field = `${type.name}.${name}`;
-    if (ONLY_IN_ACQUIRES.test(field) || ONLY_IN_DRY_RUNS.test(field)) continue;
-    const convert = (each = null) => (each === 0 && MOMENT.test(name) ? null : recordOf(resolvedType, each));
-    record[RENAMED[name] ?? name] = repeated ? value[name].map(convert) : convert(value[name]);
+  for (const { name, renamed, repeated, convert } of recordFields.getOrInsertComputed(type, listRecordFields)) {
+    record[renamed] = repeated ? value[name].map(convert) : convert(value[name]);
   }
   return record;
+}
+
+/** By type. Working them out takes longer than converting a record. */
+const recordFields = new Map();
+
+function listRecordFields(type) {
+  const isLeftOut = (field) => ONLY_IN_ACQUIRES.test(field) || ONLY_IN_DRY_RUNS.test(field);
+  const fields = type.fieldsArray.filter(({ name }) => !isLeftOut(`${type.name}.${name}`));
+  return fields.map(({ name, repeated, resolvedType }) => {
+    const isMoment = MOMENT.test(name);
+    const convert = (each = null) => (each === 0 && isMoment ? null : recordOf(resolvedType, each));
+    return { name, renamed: RENAMED[name] ?? name, repeated, convert };
+  });
 }
 
 /** Convert the lists of words in a filter to enums. Protobuf would send a misspelt word as 0. */

@@ -28,6 +28,7 @@ const { emitWarning } = require("./text");
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
 const [OWNER_WRITES, ANYBODY_WRITES] = [0o200, 0o2];
+const COPY_CHUNK_BYTES = 1 << 20;
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
 const AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder";
@@ -167,7 +168,8 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
       const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
       await noteCopy(leasing, inner, place, timeoutMs); // it is left behind if this program is killed
-      await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
+      const reading = createReadStream(source, { highWaterMark: COPY_CHUNK_BYTES });
+      await pipeline(reading, createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(block, file, source, destination, mode);
       await record?.();
       await noteCopy(leasing, block, place, timeoutMs); // only now, so that a failed copy costs the source no undo

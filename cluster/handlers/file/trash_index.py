@@ -48,7 +48,7 @@ FINE_SETTLE_S = 0.03
 Each purge changes a shard. With the longer time, each of many erasures would list most of the trash again.
 """
 IDLE_S_MAX = 120.0
-"""How long an unused index stays in memory. It needs about 250 bytes for each entry."""
+"""How long an unused index stays in memory. It needs about 300 bytes for each entry."""
 
 _Stamp = tuple[int, int, int]
 """The inode, mtime and ctime of a shard."""
@@ -74,6 +74,12 @@ class _Listing:
     by_path: Sequence[tuple[str, str]]
     """The original path and the name of each entry, and of each note whose entry has left. It is sorted."""
     pathless: Sequence[str]
+    paths: frozenset[str]
+    """The paths in `by_path`, by which most searches skip this shard."""
+
+    def has_any_between(self, first: str, end: str) -> bool:
+        start = bisect_left(self.by_path, (first,))
+        return start < len(self.by_path) and self.by_path[start][0] < end
 
     def find_between(self, first: str, end: str) -> Iterator[str]:
         """Yield the names whose paths are at least `first`, and less than `end`."""
@@ -95,8 +101,10 @@ class TrashContents:
         segments = path.split("/")
         exact = ["/".join(segments[:count]) for count in range(len(segments), 0, -1)]
         ranges = [(each, f"{each}\0") for each in exact]
-        ranges.append((f"{path}/", f"{path}0"))  # The character after the slash is the zero.
-        return [name for first, end in ranges for each in self.listings for name in each.find_between(first, end)]
+        below = (f"{path}/", f"{path}0")  # The character after the slash is the zero.
+        ranges.append(below)
+        listings = [each for each in self.listings if not each.paths.isdisjoint(exact) or each.has_any_between(*below)]
+        return [name for first, end in ranges for each in listings for name in each.find_between(first, end)]
 
     def list_pathless(self) -> list[str]:
         """Return the names of the entries whose original path is unknown."""
@@ -196,8 +204,10 @@ class _Search:
             if known is not None and known.names_digest == digest and not known.pathless:
                 by_path = known.by_path
                 pathless = known.pathless
+                paths = known.paths
             else:
                 by_path, pathless = _read_paths(shard, names, known)
+                paths = frozenset(path for path, _ in by_path)
         listing = _Listing(
             stamp=stamp,
             stamp_seen_s=stamp_seen_s,
@@ -205,6 +215,7 @@ class _Search:
             names_digest=digest,
             by_path=by_path,
             pathless=pathless,
+            paths=paths,
         )
         self._known[name] = listing
         self.found.append(listing)
