@@ -184,10 +184,12 @@ class Described:
     of a batched call.
     """
 
-    __slots__ = ("_decoded", "_encoded", "_replaced", "cleanup", "id", "is_active")
+    __slots__ = ("_decoded", "_encoded", "_replaced", "cleanup", "id", "is_active", "is_shared")
 
     def __init__(self, record: LeaseSummary | lease_pb2.Lease) -> None:
         self.id = record.id
+        self.is_shared = False
+        """True for the lease of a scratch folder, which only the client may release."""
         self.cleanup: CleanupArgument = None
         """The cleanup that was passed to `acquire`, for a lease without a session.
 

@@ -393,6 +393,8 @@ class Leases(ShortTracebacks):
             LeaseNotFound: A single lease was given, and the cluster does not know it.
             OSError: A file could not be synced. Its lease goes on, and so do the others of its batch.
         """
+        if not on_behalf:
+            self._held.refuse_shared((leases,) if isinstance(leases, One) else leases)
         waits = keep_resource and timeout is None and not on_behalf
         if waits and any(map(self._find_resuming_session, (leases,) if isinstance(leases, One) else leases)):
             return await self._keep_through_sessions(leases)
@@ -778,6 +780,13 @@ class HeldLeases:
 
     def get(self, lease_id: str) -> Lease | None:
         return self._leases.get(lease_id)
+
+    def refuse_shared(self, leases: Iterable[One]) -> None:
+        """Raise `InvalidArgument` if one of the leases also protects the files of other blocks."""
+        for each in leases:
+            if (lease := self.get(lease_id_of(each))) is not None and lease.described.is_shared:
+                problem = "is the lease of a scratch folder, which other blocks share"
+                raise invalid("leases", f"{problem}; leave the block instead, or call `keep_as`")
 
     def all_leases(self) -> list[Lease]:
         """Return the tracked leases that the program still refers to."""

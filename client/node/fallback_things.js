@@ -84,9 +84,10 @@ class FallbackThing {
    */
   static async inScratchFolder(folder, client, name, mode, isFolder) {
     const made = new FallbackThing(path.join(folder.realPath, name), true);
-    const marker = markerOf(made.path);
-    if (!folder.markers.has(marker)) await fs.promises.writeFile(marker, "");
-    folder.markers.add(marker);
+    for (const marker of [markerName(folder.name), markerName(name)]) {
+      if (!folder.markers.has(marker)) await fs.promises.writeFile(path.join(folder.realPath, marker), "");
+      folder.markers.add(marker);
+    }
     await places.create(made.path, mode, isFolder, { makesParents: false });
     made.scratchFolder = folder;
     made.#lease = folder.lease;
@@ -147,8 +148,11 @@ class FallbackThing {
   async leave() {
     this.#blocks -= 1;
     if (this.#blocks > 0) return;
-    open.delete(this.path);
-    await this.#end();
+    try {
+      await this.#end();
+    } finally {
+      open.delete(this.path); // only now, so that a `use` does not take a thing that is being deleted for another file
+    }
   }
 }
 
@@ -167,7 +171,7 @@ async function find(location, place) {
     if (open.has(each)) return open.get(each);
     // `run` outlasts this process, so it counts as a block that never ends.
     if (each in ofRun) return new FallbackThing(each, ofRun[each]);
-    if (places.DRAWN_NAME.test(path.basename(each)) && (await places.isThere(markerOf(each)))) {
+    if ((await hasMarker(each)) && (await places.isThere(each)) && !isInOwnScratchFolder(each)) {
       const problem = `${each} is private to another process or thread, which will delete it even if it is in use`;
       throw invalid("path", `${problem}; leave \`fallback\` out in that process or thread`);
     }
@@ -175,11 +179,41 @@ async function find(location, place) {
   return undefined;
 }
 
-/** @param {string} thing */
-function markerOf(thing) {
-  const drawn = path.basename(thing).match(DRAWN_NAMES) ?? [];
-  return path.join(path.dirname(thing), MARKER_PREFIX + drawn.join(""));
+/**
+ * Refuse a `use` of a scratch folder itself, or of a thing that its process has deleted. A lease on the folder would
+ * succeed in both cases, and would protect no thing.
+ * @param {string} location
+ */
+async function checkUseOutsideThings(location) {
+  const name = path.basename(location);
+  if (places.DRAWN_NAME.test(name) && (await places.isThere(path.join(location, markerName(name))))) {
+    const problem = `${location} is a scratch folder, whose files are private to their blocks`;
+    throw invalid("path", `${problem}; leave \`fallback\` out, or make a \`tempDir\``);
+  }
+  for (const each of places.upwards(location)) {
+    if ((await hasMarker(each)) && !(await places.isThere(each))) {
+      const text = `${location} is gone; a file or folder made with \`fallback\` is deleted when its block ends`;
+      throw new GarbageTruckError("refused", text, { reason: "GONE" });
+    }
+  }
 }
+
+/** @param {string} file */
+const hasMarker = (file) => places.DRAWN_NAME.test(path.basename(file)) && places.isThere(markerOf(file));
+
+/**
+ * Whether this thread has put the file beside one of its things, as with another suffix.
+ * @param {string} file
+ */
+function isInOwnScratchFolder(file) {
+  return [...open.values()].some(({ scratchFolder }) => scratchFolder?.realPath === path.dirname(file));
+}
+
+/** @param {string} thing */
+const markerOf = (thing) => path.join(path.dirname(thing), markerName(path.basename(thing)));
+
+/** @param {string} name */
+const markerName = (name) => MARKER_PREFIX + (name.match(DRAWN_NAMES) ?? []).join("");
 
 /** @returns {Record<string, boolean>} */
 function readRunVariable() {
@@ -325,4 +359,13 @@ function makeDeletable(top) {
   }
 }
 
-module.exports = { FallbackThing, checkDestination, checkFolder, checkKeepAs, find, refusal, rowsRefusal };
+module.exports = {
+  FallbackThing,
+  checkDestination,
+  checkFolder,
+  checkKeepAs,
+  checkUseOutsideThings,
+  find,
+  refusal,
+  rowsRefusal,
+};

@@ -19,6 +19,7 @@ const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./
 const { forgetKeep, keepsRepeated, noteKeep, repetitionOf } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 const { endsWithin } = require("./postponed");
+const ticketEnds = require("./ticket_ends");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
@@ -164,7 +165,6 @@ class Heartbeat {
       else if (how.keepResource || how.timeoutMs !== undefined) await this.release(key, how);
       else await this.#releaseSoon(lease, how);
     } catch (error) {
-      if (how.ticketToEnd && !isOver(error)) endTicket(how.ticketToEnd); // the heartbeat repeats only the release
       if (how.keepResource || !this.#outlasts(error)) throw error;
     } finally {
       lease.isBlock = false;
@@ -185,13 +185,19 @@ class Heartbeat {
 
   /** Release a block's lease now, or after an outage for which the program does not want to wait. */
   async #releaseSoon({ key, request }, how) {
+    const ticketToEnd = request.ticket && (await ticketEnds.take(request.ticket));
     const release = async () => {
-      if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
-      else if (how.ticketToEnd) await endTicket(how.ticketToEnd);
+      if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, { ...how, ticketToEnd });
+      else if (ticketToEnd) await endTicket(ticketToEnd);
     };
     // If the thing has vanished while the lease is unconfirmed, the program needs the cluster's answer.
     const mayBeCleaned = how.movedAway && !how.keptAs && !this.#remainingMs;
-    await postponed().send(release, { ticket: request.ticket, hasFallback: request.hasFallback && !mayBeCleaned });
+    try {
+      await postponed().send(release, { ticket: request.ticket, hasFallback: request.hasFallback && !mayBeCleaned });
+    } catch (error) {
+      if (ticketToEnd && !isOver(error)) endTicket(ticketToEnd); // the heartbeat repeats only the release
+      throw error;
+    }
   }
 
   /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */

@@ -7,7 +7,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, DURATION, FLAG, SIGNAL, TEXT, TEXTS, check, checkBody, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
-const { GarbageTruckError, isBeingErased, isOver, mayHaveApplied, sessionIsOver } = require("./error");
+const { GarbageTruckError, invalid, isBeingErased, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 const { emitWarning } = require("./text");
 
 const SESSION_TTL_MS_DEFAULT = 10_000;
@@ -21,6 +21,7 @@ const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing:
 const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
 const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
 const RENEW = { ...CALL, ttlMs: DURATION };
+const SHARED = "is that of a scratch folder, which other blocks share; leave the block instead, or call `keepAs`";
 const RELEASE = { ...CALL, keepResource: FLAG };
 
 function acquireRequest(resource, { cleanup = [], ...fields }) {
@@ -38,6 +39,8 @@ class State {
   /** Whether a body of `withLease` runs on this lease. */
   isInBlock = false;
   isKept = false;
+  /** It is the lease of a scratch folder, which only the client may release. */
+  isShared = false;
   /** The keep that is under way. */
   keeping;
   #timer;
@@ -166,6 +169,7 @@ class Lease extends Held {
   async release(options) {
     const { keepResource, timeoutMs } = checkOptions(options, RELEASE);
     const state = states.get(this);
+    if (state.isShared) throw invalid("lease", SHARED);
     if (!state.session || state.ended) return release(state.thread, this.id, { keepResource, timeoutMs });
     await endInSession(state, "release", { keepResource, timeoutMs });
   }
@@ -281,6 +285,7 @@ function keepThing(lease, place) {
   return endInSession(states.get(lease), "release", { keepResource: true, leaseStays: true, place });
 }
 
+const share = (lease) => void (states.get(lease).isShared = true);
 const hasKept = (lease) => states.get(lease).isKept;
 
 /** End a block's lease on a permanent thing, such as what `keepThing` has left. This never fails. */
@@ -371,5 +376,5 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
   acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, hasKept, idOf, keepThing, leave,
-  leaveOptional, letProcessEnd, openSession, placeOfTicket, release, renew,
+  leaveOptional, letProcessEnd, openSession, placeOfTicket, release, renew, share,
 };

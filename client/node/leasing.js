@@ -11,7 +11,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver } = require("./error");
 const { acquireIn, beatNow, hasKept, leave, leaveOptional, letProcessEnd, openSession } = require("./leases");
-const { placeOfTicket } = require("./leases");
+const { placeOfTicket, share } = require("./leases");
 const places = require("./places");
 const fallbackThings = require("./fallback_things");
 const { FOLDER_MODE, ScratchFolder, ScratchFolders } = require("./scratch_folders");
@@ -261,6 +261,7 @@ class Leasing {
     try {
       const place = await this.make(own, dir, { mode: FOLDER_MODE, isFolder: true, fallback: true });
       letProcessEnd(own.lease);
+      share(own.lease);
       return new ScratchFolder(place, await fs.realpath(places.locationOf(place)), own.lease, release);
     } catch (error) {
       release();
@@ -381,6 +382,7 @@ class Leasing {
     const around = await fallbackThings.find(location, asked);
     const lease = () => this.#leaseOwner(block, asked);
     block.fallbackThing = around;
+    if (!around && !places.isInBucket(asked)) await fallbackThings.checkUseOutsideThings(location);
     const isCounted = around?.join();
     if (isCounted) block.fallbackThings.push(around);
     if (!isCounted && around?.scratchFolder) {
@@ -530,7 +532,7 @@ class Leasing {
   async #endLeases(block) {
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
-    const moved = { movedAway: isMoved, keptAs: block.isKeptAs, ticketToEnd: block.ticketToEnd };
+    const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
     const end = (each) => leave(each, each === block.lease ? moved : {});
     const optional = [...block.leases.filter(hasKept), ...(block.readings ?? [])]; // a copy has none
     const results = await Promise.allSettled([...held.map(end), ...optional.map(leaveOptional)]);

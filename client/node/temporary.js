@@ -23,7 +23,6 @@ const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
-const RELEASE_WAIT_MS = 50; // how long the end of a ticket waits for the end of its block, to go with the release
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the file or folder is protected";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
@@ -101,8 +100,6 @@ class Block {
   endsWithFallbackThing = false;
   /** Its cluster has shown that a release can end a ticket. */
   mayEndTicketWithRelease = false;
-  /** The ticket, if the release is to end it. */
-  ticketToEnd;
   /** Set while a fallback thing is being leased. */
   briefWait;
   #isOpen = false;
@@ -110,9 +107,6 @@ class Block {
   #calls = [];
   /** `endTicket` has found the lease in doubt, so the ticket ends with the block. */
   #endsTicket = false;
-  /** Set while the end of the ticket waits for the release. */
-  #ticketTimer;
-  #ticketEnding;
   #keeping;
   /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
   #keepingAs;
@@ -189,10 +183,6 @@ class Block {
   async #end() {
     const end = () => this.leasing.end(this);
     this.#isOpen = false;
-    if (this.#ticketTimer && this.#mayWaitForRelease) this.ticketToEnd = this.ticket;
-    else if (this.#ticketTimer) this.#endTicketUnlessLost();
-    clearTimeout(this.#ticketTimer);
-    await this.#ticketEnding;
     if (this.#takingBack.length) await Promise.race([Promise.all(this.#takingBack), sleep(TAKE_BACK_MS, 0, UNREF)]);
     if (this.#keeping) this.#keeping.finally(end).catch(() => {});
     else await end();
@@ -272,7 +262,13 @@ class Block {
   async keepAs(path, options) {
     const given = [check("path", textOf(path), LOCATION), checkOptions(options, { ...CALL, mode: MODE })];
     if (await isNameGone(this.place)) await this.#confirmLease(options?.timeoutMs); // a cleanup may have deleted it
-    await keepAs(this, ...given);
+    try {
+      await keepAs(this, ...given);
+    } catch (error) {
+      // If the scratch folder is being erased, later blocks must not lose their results, too.
+      if (error.reason === "RESOURCE_BEING_CLEANED") this.fallbackThing?.scratchFolder?.retire();
+      throw error;
+    }
   }
 
   /** Ask the cluster about an unconfirmed lease. */
@@ -360,23 +356,9 @@ class Block {
     this.#requireCaller("endTicket", "its ticket stays open");
     this.lease?.signal.throwIfAborted();
     this.#endsTicket = !isDown && this.lease?.inDoubt; // then the ticket may be all that protects the thing for now
-    if (this.#endsTicket) return;
-    if (isDown || !this.#mayWaitForRelease) await this.#sendEndOfTicket();
-    else this.#ticketTimer ??= setTimeout(() => this.#endTicketUnlessLost(), RELEASE_WAIT_MS);
-  }
-
-  get #mayWaitForRelease() {
-    return this.mayEndTicketWithRelease && this.lease.remainingMs > 0 && !this.#keeping;
-  }
-
-  #endTicketUnlessLost() {
-    clearTimeout(this.#ticketTimer);
-    this.#ticketTimer = undefined;
-    this.#ticketEnding = this.#confirmLease().then(() => this.lease.lost || this.#sendEndOfTicket()).catch(() => {});
-  }
-
-  #sendEndOfTicket() {
-    return this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
+    const mayWait = this.mayEndTicketWithRelease && !isDown && this.lease.remainingMs > 0 && !this.#keeping;
+    const { thread } = this.leasing;
+    if (!this.#endsTicket) await thread.beforeClose(thread.run(mayWait ? "endTicketSoon" : "endTicket", [this.ticket]));
   }
 }
 

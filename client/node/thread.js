@@ -13,6 +13,7 @@ const { Heartbeat } = require("./heartbeat");
 const { forgetKeep, keepsRepeated, noteKeep, noteKeepOf, notePlace, repetitionOf } = require("./keeps");
 const { fileBeingWritten } = require("./open_files");
 const { Poller } = require("./poller");
+const ticketEnds = require("./ticket_ends");
 const { Watcher } = require("./watcher");
 
 const sessions = new Map();
@@ -37,10 +38,11 @@ const COMMANDS = {
     const confirmLeases = () => Promise.all([...sessions.values()].map((each) => each.confirmLeasesOf(ticket)));
     return outage().failFast ? endTicketOrPostpone(ticket, confirmLeases) : endTicket(ticket);
   },
+  endTicketSoon: (ticket) => ticketEnds.add(ticket, () => COMMANDS.endTicket(ticket)),
   takeBack: (request) => postponed().send(() => takeBack(request)),
   outage: (method, ...parameters) => outage()[method](...parameters),
   isDown: () => outage().isDown,
-  finishPostponed: () => postponed().finish(),
+  finishPostponed: () => Promise.all([ticketEnds.finish(), postponed().finish()]),
   fileBeingWritten,
   makeDurable,
   syncParents,

@@ -208,7 +208,8 @@ class Temporary(ShortTracebacks, ABC):
         It is None if the file was already permanent. With `fallback=True` it is the lease of the folder above, or None
         in the system's temporary folder.
         """
-        lease_blocks = self._state.lease_holder.list_lease_blocks()
+        folder = self._state.scratch_folder
+        lease_blocks = [folder.lease_block] if folder else self._state.list_lease_blocks()
         return lease_blocks[-1].lease if lease_blocks else None
 
     def __fspath__(self) -> str:

@@ -73,7 +73,8 @@ class Creation:
     def create_in_scratch_folder(self, folder: ScratchFolder) -> FallbackThing:
         """Create the thing under a name that extends the folder's own, so that one marker serves all its things."""
         name = self._draw_name(folder.name, characters=8)
-        return FallbackThing.create_in(folder, name, self._mode, is_folder=self._is_folder)
+        client = self._block.leasing.caller.connection
+        return FallbackThing.create_in(folder, client, name, self._mode, is_folder=self._is_folder)
 
     async def create_scratch_folder(self, location: str, block: BlockState) -> None:
         creation = Creation(block, None, prefix="", suffix="", mode=FOLDER_MODE, is_folder=True, has_fallback=True)

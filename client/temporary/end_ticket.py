@@ -7,10 +7,10 @@ The call is usually the last of its block. So its request waits briefly, and the
 """
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 
-from garbagetruck.client.errors import GarbageTruckError, LeaseLost, Refused, Unavailable, invalid
+from garbagetruck.client.connection.process import PROCESS
+from garbagetruck.client.errors import GarbageTruckError, Refused, Unavailable, invalid
 from garbagetruck.client.temporary import keep
 from garbagetruck.client.temporary.calls import Stage
 from garbagetruck.client.temporary.leasing import logger
@@ -49,7 +49,9 @@ async def _end_soon(block: BlockState) -> None:
     elif block.ticket_end is None:
         assert block.lease_block is not None
         block.lease_block.end_ticket_with_release(block.ticket)
-        block.ticket_end = asyncio.create_task(_end_unless_released(block, after_s=RELEASE_WAIT_S))
+        block.ticket_end = asyncio.create_task(_end_unless_released(block))
+        PROCESS.exits.add(block.ticket_end)  # a program that exits within the block waits for it
+        block.ticket_end.add_done_callback(PROCESS.exits.discard)
 
 
 def _may_end_with_release(block: BlockState) -> bool:
@@ -63,12 +65,12 @@ def _may_end_with_release(block: BlockState) -> bool:
     return is_held and not (connection.outage.is_down or block.calls.find(~Stage.REPEATED, "keep"))
 
 
-async def _end_unless_released(block: BlockState, after_s: float) -> None:
+async def _end_unless_released(block: BlockState) -> None:
     assert block.lease_block is not None
-    with block.leasing.caller.connection.delaying_close(), suppress(LeaseLost):  # the block's end reports the loss
-        await asyncio.sleep(after_s)
+    with block.leasing.caller.connection.delaying_close():
+        await asyncio.sleep(RELEASE_WAIT_S)
         if block.lease_block.take_ticket_to_end():
-            await end_now_or_later(block)
+            await _send_or_end_later(block)
 
 
 async def prepare_release(block: BlockState) -> None:
@@ -103,6 +105,10 @@ async def end_now_or_later(block: BlockState) -> None:
     if not await block.confirm_lease(None):  # while the lease is unconfirmed, only the ticket may protect the file
         _end_later(block)
         return
+    await _send_or_end_later(block)
+
+
+async def _send_or_end_later(block: BlockState) -> None:
     try:
         await block.leasing.end_ticket(block.ticket)
     except GarbageTruckError:

@@ -49,6 +49,8 @@ async def _give_up_things(block: BlockState, error: BaseException | None) -> Non
         await _end_leases(block, error)
         return
     used = block.fallback_things
+    if isinstance(error, SystemExit) and (folder := block.scratch_folder):
+        folder.note_exit()
     unused = fallback.leave_things(block)
     connection = block.leasing.caller.connection
     try:

@@ -31,7 +31,7 @@ from garbagetruck.base.in_use import Lock
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.connection.outage import fallback_logger
-from garbagetruck.client.errors import InvalidArgument, TargetOverlaps, invalid
+from garbagetruck.client.errors import Gone, InvalidArgument, TargetOverlaps, invalid
 from garbagetruck.client.session.holdings import Block
 from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.scratch_folders import ScratchFolder
@@ -103,23 +103,25 @@ class FallbackThing:
         return made
 
     @classmethod
-    def create_in(cls, folder: ScratchFolder, name: str, mode: int | None, *, is_folder: bool) -> Self:
+    def create_in(cls, folder: ScratchFolder, client: object, name: str, mode: int | None, *, is_folder: bool) -> Self:
         """Create a file or folder in a scratch folder that has counted it, and register and return it."""
         path = Path(folder.real_path, name)
         made = cls(str(path), is_leased=True)
         made.scratch_folder = folder
         made._block = folder.lease_block
-        made._client = folder.block.leasing.caller.connection
-        if (marker := _marker_name(name)) not in folder.markers:
+        made._client = client
+        for marker in {_marker_name(folder.name), _marker_name(name)} - folder.markers:
             path.with_name(marker).touch()
             folder.markers.add(marker)
         places.create_file_or_folder(path, mode, is_folder=is_folder, with_parents=False)
 
         def delete() -> None:
             try:
-                if not folder.lease_block.has_crashed:  # a test that simulates a crash expects the thing to stay
+                # A test that simulates a crash expects the thing to stay.
+                if not (folder.is_left_to_child or folder.lease_block.has_crashed):
                     _delete(path, made._pid)
             finally:
+                del _OPEN[made.path]
                 folder.leave()
 
         made.end = delete
@@ -187,7 +189,8 @@ class FallbackThing:
             self._blocks -= 1
             if self._blocks > 0:
                 return False
-        del _OPEN[self.path]
+        if self.scratch_folder is None:  # Otherwise a `use` must go on finding the thing until it is deleted.
+            del _OPEN[self.path]
         return True
 
 
@@ -209,10 +212,34 @@ def find_containing_thing(location: str, place: Place) -> FallbackThing | None:
             return found
         if each in run_folders:  # `garbagetruck run` uses this folder for longer than this process lives
             return FallbackThing(each, is_leased=run_folders[each])
-        if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
+        if _has_marker(Path(each)) and os.path.lexists(each) and not _is_in_own_scratch_folder(Path(each)):
             problem = f"{each} is private to another process, which will delete it even if it is in use"
             raise invalid("path", f"{problem}; leave `fallback` out in that process")
     return None
+
+
+def check_use_outside_things(location: str) -> None:
+    """Refuse a `use` of a scratch folder itself, or of a thing that its process has deleted.
+
+    A lease on the folder would succeed in both cases, and would protect no thing.
+    """
+    path = Path(location)
+    if DRAWN_NAME.search(path.name) and os.path.lexists(path / _marker_name(path.name)):
+        problem = f"{path} is a scratch folder, whose files are private to their blocks"
+        raise invalid("path", f"{problem}; leave `fallback` out, or make a `temp_dir`")
+    for each in (path, *path.parents):
+        if _has_marker(each) and not os.path.lexists(each):
+            raise Gone(f"{location} is gone; a file or folder made with `fallback` is deleted when its block ends")
+
+
+def _has_marker(path: Path) -> bool:
+    return DRAWN_NAME.search(path.name) is not None and os.path.lexists(_marker_path(path))
+
+
+def _is_in_own_scratch_folder(path: Path) -> bool:
+    """Return True for what this process has put beside one of its things, such as a file with another suffix."""
+    folders = (each.scratch_folder for each in _OPEN.copy().values())
+    return any(each and each.real_path == str(path.parent) for each in folders)
 
 
 def _marker_path(thing: Path) -> Path:

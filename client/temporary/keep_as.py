@@ -31,6 +31,7 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     InvalidArgument,
     PermissionDenied,
+    ResourceBeingCleaned,
     TargetOverlaps,
     Unavailable,
     invalid,
@@ -78,15 +79,20 @@ async def run(block: BlockState, call: Call, typed: Path, mode: int | None, time
     block.require_open_and_not_renamed("keep_as")
     block.require_lease("keep_as")
     if places.is_missing(block.place):  # a cleanup may have deleted the source
-        await block.runner.run(block.lease_holder.confirm_lease(timeout))
+        await block.runner.run(block.confirm_lease(timeout))
     named = places.use_callers_root_spelling(destination, typed)
     if block.place.root and not destination.root:
         # The destination must be on the same mount as the source, where the source's root is visible. So that mount
         # cannot be hiding the marker files by which a root is recognized.
         named.mount_point = ""
-    await KeepAs(
-        block=block, call=call, source=block.place, destination=destination, named=named, mode=mode, timeout=timeout
-    ).run()
+    try:
+        await KeepAs(
+            block=block, call=call, source=block.place, destination=destination, named=named, mode=mode, timeout=timeout
+        ).run()
+    except ResourceBeingCleaned:
+        if folder := block.scratch_folder:  # If that is being erased, later blocks must not lose their results, too.
+            folder.retire()
+        raise
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -78,7 +78,10 @@ async def _open_folder(block: BlockState, create_folder: CreateFolder) -> Scratc
     own.runner = block.runner
     try:
         await create_folder(own)
-        return ScratchFolder(own)
+        held = own.held[-1]
+        assert held.lease_block is not None
+        held.lease_block.lease.described.is_shared = True
+        return ScratchFolder(held.place, own.session, held.lease_block, held.lock)
     except BaseException as error:
         leases_and_locks.unlock_and_abandon(own.held, error)
         raise
@@ -93,7 +96,7 @@ def _create_in(block: BlockState, folder: ScratchFolder, create_thing: CreateThi
         raise
     block.fallback_things.append(made)
     place = Place()
-    place.CopyFrom(folder.block.place)
+    place.CopyFrom(folder.place)
     place.path += f"/{os.path.basename(made.path)}"  # noqa: PTH119 - a `Path` costs a tenth of the block
     block.held.append(Held(place, is_part=True, fallback_thing=made))
 
@@ -107,7 +110,7 @@ async def confirm_folder(block: BlockState) -> None:
     if folder is None or not folder.lease_block.lease.in_doubt:
         return
     caller = block.leasing.caller
-    heartbeat = folder.block.session.beat_now(caller.timeout_s)
+    heartbeat = folder.session.beat_now(caller.timeout_s)
     if not places.is_local_path_absent(block.place):
         heartbeat = caller.connection.create_fallback_time_limit().run(heartbeat)
     with suppress(GarbageTruckError):

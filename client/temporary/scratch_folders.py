@@ -4,7 +4,7 @@ A scratch folder is the thing of an ordinary `temp_dir` block, which the client 
 folder is *current* for each `dir` and set of terms. A folder that is *retired* gets no new things, and its lease is
 released when the last of its things has ended (I15). So a long block pins only its own folder.
 
-Nothing here touches the disk or waits for the cluster. Any thread may call the methods that are not coroutines.
+Nothing here writes to the disk or waits for the cluster. Any thread may call the methods that are not coroutines.
 """
 
 import asyncio
@@ -12,14 +12,14 @@ import os
 import threading
 from collections.abc import Hashable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
 
+from garbagetruck.base.in_use import Lock
 from garbagetruck.client.connection.connection import Connection
+from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block
+from garbagetruck.client.temporary import places
 from garbagetruck.client.world import monotonic_s
-
-if TYPE_CHECKING:
-    from garbagetruck.client.temporary.state import BlockState
+from garbagetruck.v1.temporary_pb2 import Place
 
 AGE_S_MAX = 60.0
 """How long a folder stays current. Whatever a program has left in it can go only after that."""
@@ -32,12 +32,16 @@ CURRENT_MAX = 16
 class ScratchFolder:
     """One leased folder, and a count of its things. It begins with the thing for which it was made."""
 
-    def __init__(self, block: BlockState) -> None:
-        assert block.lease_block is not None
-        self.block = block
-        self.lease_block: Block = block.lease_block
-        self.real_path = os.path.realpath(block.path)
-        self.name = block.path.name
+    def __init__(self, place: Place, session: Session, lease_block: Block, file_lock: Lock | None) -> None:
+        path = places.to_local_path(place)
+        self.place = place
+        self.real_path = os.path.realpath(path)
+        self.name = path.name
+        self.session = session
+        self.lease_block = lease_block
+        self.is_left_to_child = False
+        """True if this process is exiting, and a forked child may still use what is in the folder."""
+        self._file_lock = file_lock
         self.markers: set[str] = set()
         """The names of the marker files that were made in it."""
         self._made_s = self._used_s = monotonic_s()
@@ -69,14 +73,20 @@ class ScratchFolder:
                 self._is_retired = True
                 self._release_if_done()
 
+    def note_exit(self) -> None:
+        """If the process has forked since the folder was made, leave its things and its lock to the child (I18)."""
+        if self._file_lock and self._file_lock.may_be_inherited:
+            self.is_left_to_child = True
+            self.retire()
+
     @property
     def is_unused(self) -> bool:
         return self._things == 0 and monotonic_s() >= self._used_s + UNUSED_S
 
     def _release_if_done(self) -> None:
         if self._is_retired and self._things == 0:
-            if lock := self.block.held[-1].lock:
-                lock.release()
+            if self._file_lock:
+                self._file_lock.release(is_exit=self.is_left_to_child)
             self.lease_block.release_with_next_heartbeat()
 
 
@@ -96,7 +106,8 @@ class ScratchFolders:
     def join_current(self, key: Hashable) -> ScratchFolder | None:
         """Count a new thing in the current folder, and return that. Return None if a new folder is needed."""
         folder = self._current.get(key)
-        return folder if folder and not self._connection.outage.is_suspected and folder.join() else None
+        is_usable = self._connection.is_open and not self._connection.outage.is_suspected  # a fork closes it, too
+        return folder if folder and is_usable and folder.join() else None
 
     def add(self, key: Hashable, folder: ScratchFolder) -> None:
         """Make a new folder the current one."""

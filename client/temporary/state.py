@@ -140,10 +140,9 @@ class BlockState:
         return thing.scratch_folder if thing else None
 
     @property
-    def lease_holder(self) -> BlockState:
-        """The block that has the thing's lease, if there is one: this block, or that of its scratch folder."""
-        folder = self.scratch_folder
-        return folder.block if folder else self
+    def lease_holder(self) -> BlockState | ScratchFolder:
+        """What has the `lease_block` and the `session` that protect the thing: its scratch folder, or this block."""
+        return self.scratch_folder or self
 
     def list_lease_blocks(self) -> list[Block]:
         """Return the context managers of all leases that the block holds, oldest first."""
@@ -158,10 +157,11 @@ class BlockState:
 
         Raises `LeaseLost` if the lease is lost.
         """
-        lease = self.lease_block and self.lease_block.lease
+        holder = self.lease_holder
+        lease = holder.lease_block and holder.lease_block.lease
         if lease and lease.in_doubt:
             with suppress(GarbageTruckError):
-                await self.session.beat_now(self.leasing.caller.resolve_timeout_s(timeout))
+                await holder.session.beat_now(self.leasing.caller.resolve_timeout_s(timeout))
         if lease and lease.lost.is_set():
             raise lease.loss()
         return not (lease and lease.in_doubt)

@@ -16,7 +16,6 @@ from pathlib import Path
 
 from garbagetruck.base.roots import DRAWN_NAME, TICKET_PREFIX
 from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
-from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.errors import (
     Gone,
     LeaseLost,
@@ -83,9 +82,11 @@ async def _protect_location(block: BlockState, location: str, asked: Place) -> N
     """
     connection = block.leasing.caller.connection
     around = fallback_things.find_containing_thing(location, asked)
-    if around is not None and around.join():
+    if around is None and not places.is_in_bucket(asked):
+        fallback_things.check_use_outside_things(location)
+    elif around is not None and around.join():
         block.fallback_things.append(around)
-    elif around is not None and around.scratch_folder and not is_forked():  # its last user is deleting it
+    elif around is not None and around.scratch_folder and connection.is_open:  # its last user is deleting it
         raise Gone(_describe_absence(location))
     if around is not None and around in block.fallback_things and around.protects_blocks_of(connection):
         lease = partial(_lease_owning_resource, block, asked)

@@ -158,6 +158,11 @@ class Lock:
         """
         return None if self._file is None else self._file.descriptor
 
+    @property
+    def may_be_inherited(self) -> bool:
+        """True if this process may have forked since it took the lock."""
+        return self._file is not None and _FILES.get(self._key) is not self._file
+
     def take(self) -> None:
         """Acquire the lock if the folder is on a local file system. If the kernel refuses, set `refusal`."""
         with suppress(OSError):
@@ -178,12 +183,11 @@ class Lock:
         A forked child never releases its parent's lock. A parent that exits (`is_exit`) after a fork leaves the lock to
         its child.
         """
+        is_left_to_child = is_exit and self.may_be_inherited
         file = self._file
         self._file = None
-        if not file or file.pid != os.getpid():
+        if not file or file.pid != os.getpid() or is_left_to_child:
             return
-        if is_exit and _FILES.get(self._key) is not file:
-            return  # this process may have forked since it took the lock, and the child may still need it
         with suppress(OSError):
             self._set_lock_type(file, fcntl.F_UNLCK)
 

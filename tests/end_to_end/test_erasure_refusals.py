@@ -99,8 +99,10 @@ def test_i20_scratch_file_cannot_be_saved_from_a_marked_folder(app, eraser, admi
         erasure = eraser.mark(file.path.parent)
         refuses(BEING_CLEANED, file.keep_as, folder / "saved")
         assert standing(admin, folder / "saved") == "untracked"
+    with app.temp_file(folder, fallback=True) as later:
+        assert later.path.parent != file.path.parent
     eraser.finishes(erasure)
-    assert contents(folder) == []
+    assert not file.path.parent.exists()
 
 
 def test_i20_ticket_is_gone_only_once_its_file_is(app, eraser, folder):

@@ -109,7 +109,8 @@ async def list_contents(call: Call, folder: Address, *, takes_itself: bool) -> C
         if count % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         entry = _build_marker_entry(folder, path) if _is_marker(path) else _build_entry(call, folder, path)
-        is_owned = any(each in owned for target in entry.targets for each in (target, *parent_paths(target)))
+        targets = entry.targets or (f"{folder.target}/{path}",)  # Whatever its name, it goes with a tracked folder.
+        is_owned = any(each in owned for target in targets for each in (target, *parent_paths(target)))
         if not is_owned:
             entries.append(entry)
     if len(entries) > THINGS_MAX:

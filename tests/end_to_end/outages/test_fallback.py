@@ -15,6 +15,7 @@ import garbagetruck
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import refuses
+from tests.end_to_end.outages.support import calls, leased
 from tests.integration.temporary.support import contents, goes, holders, mode_of
 from tests.programs import program
 from tests.support.users import needs_root
@@ -25,19 +26,6 @@ long = pytest.mark.long
 PRIVATE = "INVALID_ARGUMENT.*private to"
 WAIT_S_MAX = 8
 """Less than the timeout of a call, which a block that does not fall back would sit out."""
-BACKGROUND = {"Check", "ListMembers", "RenewSession", "AttachSession"}
-
-
-def leased(app, *arguments, **options):
-    """A folder that has not fallen back, as it may on a busy machine."""
-
-    def attempt():
-        made.append(app.temp_dir(*arguments, fallback=True, grace=0, **options))
-        return made[-1].lease or made[-1].leave()
-
-    made = []
-    until(attempt)
-    return made[-1]
 
 
 def seconds_of(call):
@@ -61,7 +49,7 @@ def test_it_acts_as_tempfile_and_warns_once_for_each_outage(app, proxy, system_f
                 assert (mode_of(work), mode_of(file), work.lease) == (0o700, 0o640, None)
             (work / "part").write_text("x")
             app.use(work / "part").leave()
-        assert set(proxy.asked) <= BACKGROUND
+        assert calls(proxy) == []
         assert contents(system_folder) == contents(folder) == []
         assert count_warnings() == earlier_warnings + 1
         proxy.fault = ""

@@ -10,11 +10,13 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client.temporary import scratch_folders
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import refuses
-from tests.end_to_end.outages.test_fallback import leased
-from tests.end_to_end.outages.test_ticket_calls import calls
+from tests.end_to_end.outages.support import calls, leased
 from tests.integration.temporary.support import contents, goes, holders, mode_of, node_of
+from tests.programs import program
 from tests.support.waiting import until
+from tests.unit.api.callers import token
 
 long = pytest.mark.long
 
@@ -44,11 +46,53 @@ def test_i4_nothing_stays_after_a_kill(app, folder):
     goes(work.path.parent)
 
 
+def test_i20_prefix_takes_a_scratch_folder_with_its_marker(app, folder, monkeypatch):
+    work = leased(app, folder)
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("admin"))
+    erase = [*GARBAGETRUCK, "erase", "--prefix", f"{folder}/", "--dry-run"]
+    said = subprocess.run(erase, capture_output=True, text=True, check=False)
+    assert (said.returncode, "by hand" in said.stderr) == (0, False), said.stderr
+    assert work.path.parent.name in said.stdout + said.stderr
+
+
 def test_i1_other_program_is_refused(app, admin, folder):
     with leased(app, folder) as work:
         for path in (work.path, work / "part"):
             with pytest.raises(garbagetruck.InvalidArgument, match="private to another process"), admin.use(path):
                 pass
+
+
+def test_i17_folder_itself_and_deleted_things_cannot_be_used(app, admin, folder):
+    with leased(app, folder) as work:
+        with scratch_file(app, folder) as file:
+            pass
+        refuses("INVALID_ARGUMENT.*is a scratch folder", app.use, work.path.parent)
+        refuses("GONE", app.use, file.path)
+        with pytest.raises(garbagetruck.InvalidArgument, match="is a scratch folder"), admin.use(work.path.parent):
+            pass
+        with pytest.raises(garbagetruck.Gone), admin.use(file.path):
+            pass
+
+
+def test_own_file_beside_a_thing_can_be_saved(app, folder):
+    with leased(app, folder), scratch_file(app, folder, suffix=".wav") as file:
+        (converted := file.path.with_suffix(".mp3")).write_text("sound")
+        with app.use(converted, grace=0) as result:
+            refuses("TARGET_OVERLAPS", result.keep_as, file.path.with_suffix(".ogg"))
+            result.keep_as(folder / "result")
+    assert (folder / "result").read_text() == "sound"
+
+
+def test_i1_node_cannot_release_the_shared_lease(variables, node_project):
+    source = """
+    const { tempFile } = await import("garbagetruck-cluster");
+    const release = (file) => file.lease?.release().then(() => "released", (error) => error.message);
+    let said;
+    while (!said) said = await tempFile({ fallback: true }, release);
+    console.log(said);
+    """
+    command = [program("node"), "--input-type=module", "--eval", source]
+    assert "other blocks share" in subprocess.check_output(command, cwd=node_project, text=True)
 
 
 def test_folder_is_released_at_the_exit(app, admin, folder):
@@ -119,6 +163,13 @@ def test_i15_long_block_pins_only_its_own_folder(admin, folder, patient, monkeyp
     goes(slow.path.parent)
 
 
+def test_i1_shared_lease_cannot_be_released(admin, folder, patient):
+    with admin.temp_file(folder, fallback=True) as file:
+        for keep_resource in (False, True):
+            with pytest.raises(garbagetruck.InvalidArgument, match="other blocks share"):
+                admin.release(file.lease.id, keep_resource=keep_resource)
+
+
 def test_only_so_many_folders_are_current(admin, folder, patient, monkeypatch):
     monkeypatch.setattr(scratch_folders, "UNUSED_S", 600)
     made = []
@@ -158,6 +209,52 @@ with garbagetruck.connect_sync() as truck:
 
 def test_folder_is_released_before_a_fork(python):
     python(FORKS)
+
+
+FORKS_WHILE_CONNECTED = """
+import os, garbagetruck
+from garbagetruck.client.connection import outage
+outage.BRIEF_WAIT_S = 30
+
+with garbagetruck.connect_sync() as truck:
+    with truck.temp_file(fallback=True):
+        pass
+    if os.fork() == 0:
+        try:
+            truck.temp_file(fallback=True).__enter__()
+        except RuntimeError:
+            os._exit(0)
+        os._exit(1)
+    assert os.wait()[1] == 0
+"""
+
+
+def test_i1_forked_child_is_refused_its_parents_folder(python):
+    python(FORKS_WHILE_CONNECTED)
+
+
+DAEMON = """
+import os, sys, garbagetruck
+from garbagetruck.client.connection import outage
+outage.BRIEF_WAIT_S = 30
+
+with garbagetruck.temp_dir(fallback=True, grace=0) as work:
+    if os.fork():
+        print(work, flush=True)
+        sys.exit()
+    sys.stdin.read()
+    os._exit(0)
+"""
+
+
+def test_i18_daemon_keeps_the_folder_of_its_parents_block(variables, admin):
+    command = [sys.executable, "-c", DAEMON]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
+        work = Path(parent.stdout.readline().strip())
+        assert parent.wait() == 0
+        until(lambda: "lock" in str(admin.resources.explain(str(work.parent)).obstacles))
+        assert work.exists()
+    goes(work.parent)
 
 
 WRITING_CHILD = """

@@ -1,17 +1,16 @@
 """An upload with a ticket takes five calls in both clients, and loses nothing by that."""
 
+import subprocess
+
 import pytest
 
 from tests.end_to_end.apps import refuses
+from tests.end_to_end.outages.support import calls
 from tests.integration.temporary.support import goes, holders, sent
+from tests.programs import program
 from tests.support.waiting import until
 
-BACKGROUND = {"Check", "ListMembers", "RenewSession", "AttachSession", "BatchRenew"}
 TICKET = "garbagetruck/ticket"
-
-
-def calls(proxy):
-    return [each for each in proxy.asked if each not in BACKGROUND]
 
 
 def test_upload_takes_five_calls(app, proxy):
@@ -70,3 +69,32 @@ def test_i15_removed_file_is_gone_and_keeps_no_lease(app, admin):
     path.unlink()
     refuses("GONE .*was removed", app.use, ticket, ttl=3)
     until(lambda: holders(admin, path) == [TICKET])
+
+
+ENDS_WITHIN_THE_BLOCK = {
+    "exit": "import garbagetruck; block = garbagetruck.use(TICKET).__enter__(); block.end_ticket()",
+    "close": """
+import garbagetruck
+with garbagetruck.connect_sync() as truck:
+    block = truck.use(TICKET).__enter__()
+    block.end_ticket()
+""",
+}
+
+
+@pytest.mark.parametrize("how", ENDS_WITHIN_THE_BLOCK)
+def test_i15_ticket_ends_although_its_block_is_never_left(python, admin, how):
+    ticket, path = sent(admin)
+    python(ENDS_WITHIN_THE_BLOCK[how].replace("TICKET", repr(ticket)))
+    assert TICKET not in holders(admin, path)
+
+
+@pytest.mark.parametrize("then", ["process.exit(0)", "await truck.close()"])
+def test_i15_ticket_ends_although_node_stops_within_the_block(variables, admin, node_project, then):
+    ticket, path = sent(admin)
+    source = f"""
+    const truck = await (await import("garbagetruck-cluster")).connect();
+    await truck.use("{ticket}", async (file) => {{ await file.endTicket(); {then}; }}).catch(() => {{}});
+    """
+    subprocess.run([program("node"), "--input-type=module", "--eval", source], cwd=node_project, check=True)
+    assert TICKET not in holders(admin, path)
