@@ -75,11 +75,7 @@ class _Listing:
     """The original path and the name of each entry, and of each note whose entry has left. It is sorted."""
     pathless: Sequence[str]
     paths: frozenset[str]
-    """The paths in `by_path`, by which most searches skip this shard."""
-
-    def has_any_between(self, first: str, end: str) -> bool:
-        start = bisect_left(self.by_path, (first,))
-        return start < len(self.by_path) and self.by_path[start][0] < end
+    """The paths in `by_path`, and with a final slash the folders above them. By these, most searches skip a shard."""
 
     def find_between(self, first: str, end: str) -> Iterator[str]:
         """Yield the names whose paths are at least `first`, and less than `end`."""
@@ -101,9 +97,9 @@ class TrashContents:
         segments = path.split("/")
         exact = ["/".join(segments[:count]) for count in range(len(segments), 0, -1)]
         ranges = [(each, f"{each}\0") for each in exact]
-        below = (f"{path}/", f"{path}0")  # The character after the slash is the zero.
-        ranges.append(below)
-        listings = [each for each in self.listings if not each.paths.isdisjoint(exact) or each.has_any_between(*below)]
+        ranges.append((f"{path}/", f"{path}0"))  # The character after the slash is the zero.
+        wanted = {first for first, _ in ranges}
+        listings = [each for each in self.listings if not each.paths.isdisjoint(wanted)]
         return [name for first, end in ranges for each in listings for name in each.find_between(first, end)]
 
     def list_pathless(self) -> list[str]:
@@ -207,7 +203,7 @@ class _Search:
                 paths = known.paths
             else:
                 by_path, pathless = _read_paths(shard, names, known)
-                paths = frozenset(path for path, _ in by_path)
+                paths = _add_folders({path for path, _ in by_path})
         listing = _Listing(
             stamp=stamp,
             stamp_seen_s=stamp_seen_s,
@@ -231,6 +227,13 @@ def _read_paths(shard: Shard, names: list[str], known: _Listing | None) -> tuple
     known_paths = {} if known is None else {each: path for path, each in known.by_path}
     paths = {each: known_paths.get(each) or _read_path(shard, each) for each in _select_items(names)}
     return sorted((path, each) for each, path in paths.items() if path), _list_pathless_entries(paths)
+
+
+def _add_folders(paths: set[str]) -> frozenset[str]:
+    folders = paths.copy()
+    while folders := {each.rpartition("/")[0] for each in folders} - {""}:
+        paths.update(f"{each}/" for each in folders)
+    return frozenset(paths)
 
 
 def is_note_name(name: str) -> bool:
