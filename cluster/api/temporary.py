@@ -5,8 +5,8 @@ random name that a client generated for a temporary thing. A "doubt" says why a 
 all the same. It makes a client refuse to use the thing.
 
 Invariants:
-- Owners are looked up by target, never by name, after a linearizable read. A thing is reported as having no owner only
-  if no cleanup, however late, can delete it.
+- Owners are looked up by target, never by name. That follows a linearizable read, unless the state machine will check
+  the result. A thing is reported as having no owner only if no cleanup, however late, can delete it.
 - A response never names a resource that the caller may not lease. It reveals whether an untracked object exists only to
   a caller that may inspect the object.
 - A thing is reported as gone only if the cluster's state or the store says so. If it gets no lease and may be deleted,
@@ -384,8 +384,8 @@ def _owner_unknown_error(place: temporary_pb2.Place, why: str) -> CallError:
 async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> _Thing:
     """Look up the file that the request names by path or by ticket, together with the resource that tracks the file.
 
-    The lookup follows a linearizable read, and its result is current until the next `await`. Raise `CallError` if the
-    file is gone or is being erased, or the caller may not use it.
+    The lookup usually follows a linearizable read, and its result is current until the next `await`. Raise `CallError`
+    if the file is gone or is being erased, or the caller may not use it.
     """
     await _validate_and_catch_up(call, request)
     if isinstance(request, temporary_pb2.HandOverRequest) and (visited := _look_up_file_of_guest(call, request)):
@@ -519,7 +519,22 @@ async def _validate_and_catch_up(call: Call, request: PlaceOrTicketRequest) -> N
     if request.HasField("place") == bool(request.ticket):
         raise errors.invalid("place", "exactly one of place and ticket must be given")
     await call.require_namespace()
-    await call.read()
+    if not (isinstance(request, temporary_pb2.HandOverRequest) and _knows_generation(call, request)):
+        await call.read()
+
+
+def _knows_generation(call: Call, request: temporary_pb2.HandOverRequest) -> bool:
+    """Return True if this node's state has the request's generation as the thing's owner, and nothing against it.
+
+    The ticket then needs no linearizable read, because the state machine checks that generation again.
+    """
+    if not (request.generation and request.HasField("place")) or call.node.references.list_places():
+        return False
+    with suppress(CallError):
+        found = _look_up_file_at_place(call, request.place).ownership
+        is_usual = not (found.is_kept or found.is_going or marked_things.is_marked(found))
+        return is_usual and found.owner is not None and found.owner.generation == request.generation
+    return False
 
 
 def _require_lease_permission(call: Call, thing: _Thing) -> _Thing:
