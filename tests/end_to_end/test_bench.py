@@ -180,6 +180,17 @@ def test_uploads_are_compared_with_postgres(environment):
             assert (row["entries_each"] is None) == (row["target"] != "self")
 
 
+def test_scratch_is_measured_in_both_clients(environment, node_project):
+    environment["NODE_PATH"] = str(node_project / "node_modules")
+
+    rows = measure(environment, "scratch", "--duration", "500ms")
+
+    assert [(row["target"], row["asked_per_s"]) for row in rows] == [
+        (target, rate) for target in ("self", "self-node") for rate in (200, None)
+    ]
+    assert all(row["entries_each"] < 1 for row in rows)
+
+
 def test_every_page_of_leases_and_resources_is_read(environment):
     rows = measure(environment, "list", "--operations", "250")
 

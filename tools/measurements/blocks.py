@@ -114,8 +114,8 @@ def scratch(plan: Plan) -> Table:
         return what, rival, python, (python / rival).ranged, node, (node / rival).ranged
 
     return Table(
-        f"The rival is PostgreSQL {taken.where(target=POSTGRES).text('version')}, in {counted(rounds, 'round')} of"
-        f" {duration_s} s, in turns.",
+        f"The rival is PostgreSQL {taken.where(target=POSTGRES, asked_per_s=FAST).text('version')}, in"
+        f" {counted(rounds, 'round')} of {duration_s} s, in turns.",
         ("what", "PostgreSQL with standbys", "Python", "against it", "Node.js", "against it"),
         [
             line(f"**{FAST} blocks a second:** processor time for each", FAST, Rounds.time, "cpu_ms_each"),

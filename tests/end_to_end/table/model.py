@@ -139,7 +139,7 @@ class Block:
     def strike(self, fault, *, is_entered):
         self.faults.add(fault)
         if fault == "reader":
-            self.has_reader = is_entered
+            self.has_reader = is_entered and not self.has_fallback  # scratch is private
         elif fault == "others_leave":
             self.has_ticket = self.has_maker = False
             self.is_there &= is_entered or self.is_claimed or self.is_own

@@ -8,8 +8,10 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
+
+import pytest
 
 import garbagetruck
 from garbagetruck.client import ResourceState
@@ -123,8 +125,10 @@ class Stage:
         if fault in CUTS:
             self._cut_off(fault)
         elif fault == "reader":
-            for path in (each for row in given if row["at"] for each in _things_of(row)):
-                self._others.enter_context(self._truck.use(path, ttl=600))
+            for row, path in ((row, each) for row in given if row["at"] for each in _things_of(row)):
+                is_private = row["enter"].startswith("fallback")
+                with pytest.raises(garbagetruck.InvalidArgument) if is_private else nullcontext():
+                    self._others.enter_context(self._truck.use(path, ttl=600))
         elif fault == "others_leave":
             self._others.close()
             for ticket in (row["argument"] for row in given if row["grant"] == "consumer"):
