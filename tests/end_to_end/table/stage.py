@@ -125,10 +125,8 @@ class Stage:
         if fault in CUTS:
             self._cut_off(fault)
         elif fault == "reader":
-            for row, path in ((row, each) for row in given if row["at"] for each in _things_of(row)):
-                is_private = row["enter"].startswith("fallback")
-                with pytest.raises(garbagetruck.InvalidArgument) if is_private else nullcontext():
-                    self._others.enter_context(self._truck.use(path, ttl=600))
+            for row in (each for each in given if each["at"]):
+                self._begin_reading(row)
         elif fault == "others_leave":
             self._others.close()
             for ticket in (row["argument"] for row in given if row["grant"] == "consumer"):
@@ -154,6 +152,12 @@ class Stage:
         self._proxy.fault = ""
         for each in players:
             each.tell()
+
+    def _begin_reading(self, row):
+        is_private = row["enter"].startswith("fallback")
+        for path in _things_of(row):
+            with pytest.raises(garbagetruck.InvalidArgument) if is_private else nullcontext():
+                self._others.enter_context(self._truck.use(path, ttl=600))
 
     def _cut_off(self, fault):
         def sessions():
