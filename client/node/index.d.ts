@@ -202,8 +202,9 @@ export interface NewOptions extends BlockOptions {
   /** Such as 0o640, whatever the umask. By default only this user has access. */
   mode?: number | null;
   /**
-   * The thing is private scratch. Such a block makes no call, deletes its thing at once, and uses the system's temporary
-   * folder during an outage. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
+   * The thing is private scratch. Such a block makes no call, deletes its thing at once, and uses the system's
+   * temporary folder during an outage. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file
+   * into a root.
    */
   fallback?: boolean;
 }
