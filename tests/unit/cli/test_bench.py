@@ -42,6 +42,7 @@ BY_NAME_ONLY = (
     "list",
     "temp-file",
     "block",
+    "scratch",
     "upload",
 )
 
@@ -61,7 +62,7 @@ def test_risky_scenarios_need_throwaway_cluster() -> None:
     [
         (["--scenario", "aquire"], "aquire; choose from acquire, acquire-follower"),
         (["--target", "etcd"], "needs the program `etcd`"),
-        (["--target", "postgres", "--scenario", "acquire"], "only the scenarios lifecycle, block, upload"),
+        (["--target", "postgres", "--scenario", "acquire"], "only the scenarios lifecycle, block, scratch, upload"),
         (["--target", "postgres", "--endpoints", "CLOSED"], "throw-away"),
         (["--scenario", "cleanup-prefix"], "needs the program `minio`"),
         (["--scenario", "survey", "--target", "closed"], "omit --target and --endpoints"),
