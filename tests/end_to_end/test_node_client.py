@@ -203,10 +203,10 @@ async def test_i19_no_file_of_a_place_falls_back(script, monkeypatch, tmp_path):
     monkeypatch.setattr("tests.unit.client.fake_cluster.FILES", (*FILES, temporary_pb2))
     found = temporary_pb2.FindFolderResponse(header={}, place={"root": str(tmp_path)}, is_held_by_rows=True)
     async with nodes(1) as (node,):
-        node.answer("FindFolder", found, hang)
+        node.answer("FindFolder", found, found, hang)  # the first block asks for a scratch folder, and for its file
         said, _ = await script(body, address=node.address, folder=tmp_path)
     assert ["whose files rows hold" in each for each in said] == [True, True]
-    assert len(node.requests("FindFolder")) == 2
+    assert len(node.requests("FindFolder")) == 3
 
 
 @pytest.mark.long
