@@ -34,6 +34,7 @@ PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
+    ("A block with `fallback=True` deletes",): "block_makes_no_call_and_deletes_its_thing",
     ("GarbageTruck deletes a file", "A program attaches the", "`temp_file` and `temp_dir` attach"): (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
