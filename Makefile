@@ -28,9 +28,6 @@ NODE_CLIENT := $(VENV)/node/linked/garbagetruck-cluster
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 ETCD := $(VENV)/etcd/.installed
-# The release that the table `blocks` compares with.
-RELEASE_COMMIT := 6e869917
-RELEASE := $(VENV)/releases/$(RELEASE_COMMIT)/.installed
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -56,9 +53,8 @@ bench: $(DEVELOPMENT) $(VENV)/.bench-installed $(NODE_CLIENT) ## the benchmark s
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Takes an hour or more, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
-# and MEASUREMENTS=--help says more. The release is installed only for its own table.
-RELEASE_IF_MEASURED = $(if $(filter blocks,$(or $(filter-out -%,$(MEASUREMENTS)),blocks)),$(RELEASE))
-measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_CLIENT) $(ETCD) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
+# and MEASUREMENTS=--help says more.
+measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_CLIENT) $(ETCD) ## take the figures of docs/reference/measurements.md, and write them there
 	$(BIN)/python -m tools.measurements $(MEASUREMENTS)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
@@ -240,11 +236,3 @@ $(APPLICATIONS): tests/applications/requirements.txt | $(BIN)/python
 
 $(ETCD): tools/measurements/etcd.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
-
-# A checkout of its own, with the packages that the release has pinned.
-$(RELEASE): | $(BIN)/python
-	@rm -rf $(@D) && mkdir -p $(@D) && echo "Installing the release $(RELEASE_COMMIT)" \
-		&& git archive $(RELEASE_COMMIT) | tar -x -C $(@D) && $(BIN)/python -m venv $(@D)/.venv \
-		&& $(@D)/.venv/$(PIP) --requirement $(@D)/requirements.txt --requirement $(@D)/deploy/requirements-build.txt \
-		&& $(@D)/.venv/$(PIP) --no-build-isolation --editable $(@D) && touch $@ \
-		|| echo "The release $(RELEASE_COMMIT) was not installed, which takes a clone with its history."

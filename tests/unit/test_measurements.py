@@ -7,10 +7,9 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from tests.architecture.checkout import ROOT
 from tests.support.waiting import until
 from tools.measurements import __main__ as program
-from tools.measurements import commands, machine, page, results, running, summary
+from tools.measurements import machine, page, results, running, summary
 from tools.measurements.commands import Command, Disturbed, Ended, Unusable, read_bench, read_chaos, read_figures
 from tools.measurements.figures import Plan, Rounds, Table, number, time
 from tools.measurements.tables import TABLES
@@ -76,27 +75,22 @@ def test_page_has_the_declared_tables_and_rows():
         assert first_cells(parts[name]) == first_cells(declared), f"run: make measurements MEASUREMENTS={name}"
 
 
-def test_make_installs_the_compared_release():
-    assert f"RELEASE_COMMIT := {commands.RELEASE_COMMIT}\n" in (ROOT / "Makefile").read_text()
-
-
 def test_table_of_blocks_has_ratios_and_says_which_rate_was_not_kept():
     def rows_of(command):
-        rival = commands.RELEASE if "release" in command.needs else "postgres-standbys"
         parts = ["cpu_ms_each", *(f"{each}_cpu_ms_each" for each in ("clients", "leader", "followers"))]
         times = [f"{kind}p{share}_ms" for kind in ("", "unqueued_", "late_") for share in (50, 99)]
         names = [*parts, *times, "server_cpu_percent", "entries_each", "rate_per_s"]
         return [
             dict.fromkeys(names, value) | {"target": target, "asked_per_s": rate, "version": "1", "rate_kept": kept}
-            for target, value in (("self", 10), (rival, 20))
+            for target, value in (("self", 10), ("postgres-standbys", 20))
             for rate, kept in ((0, True), (20, True), (200, target != "self"))
             if str(rate) in re.findall(r"\d+", command.arguments[2])
         ]
 
     table = page.table_part(TABLES["blocks"](Plan(small=True, rows_of=rows_of)))
 
-    assert "| processor time for each | 10 ms | 20 ms | 0.50 | 20 ms | 0.50 |" in table
-    assert "| **200 blocks a second:** the rate reached | 10, not kept | 20 | | 20 | |" in table
+    assert "| processor time for each | 10 ms | 20 ms | 0.50 |" in table
+    assert "| **200 blocks a second:** the rate reached | 10, not kept | 20 | |" in table
     assert table.count("not kept") == 2
 
 
@@ -259,10 +253,10 @@ def test_figures_are_rounded():
     assert [*map(time, (0.7, 209.4, 999.7, 125_000))] == ["0.70 ms", "209 ms", "1.0 s", "125 s"]
 
 
-def test_readme_leads_with_blocks_and_names_the_versions_of_rivals():
+def test_readme_leads_with_the_survey_and_names_each_rival():
     rows = page.parts_of(summary.README.read_text(encoding="utf-8"))["summary"].partition("---|\n")[2].split("\n")[:-2]
-    assert "`temp_file` block" in rows[0]
-    assert all(re.search(r"\| (etcd|PostgreSQL) \d+\.[\d.]+: ", each) for each in rows)
+    assert "survey" in rows[0]
+    assert all(re.search(r"\| ((etcd|PostgreSQL) \d+\.[\d.]+|django-unused-media): ", each) for each in rows)
 
 
 def test_readme_quotes_the_current_figures():

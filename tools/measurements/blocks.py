@@ -1,11 +1,11 @@
-"""Declares the tables of the scenarios `block`, `scratch` and `upload`, beside PostgreSQL and the last release."""
+"""Declares the tables of the scenarios `block`, `scratch` and `upload`."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.bench.blocks.workload import RATES_PER_S
-from tools.measurements.commands import RELEASE, RELEASE_COMMIT, bench
+from tools.measurements.commands import bench
 from tools.measurements.figures import Figure, Plan, Rounds, Table
 
 Line = tuple[str | Figure, ...]
@@ -16,89 +16,68 @@ SPREAD_CALLERS = 12
 """So many callers pick their nodes at random, so that about a third of them call the leader."""
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """The rounds of one scenario. Each ratio is taken within a round."""
-
-    beside_postgres: Rounds
-    beside_release: Rounds
-
-    def at(self, rate_per_s: int) -> Comparison:
-        return Comparison(*(each.where(asked_per_s=rate_per_s) for each in (self.beside_postgres, self.beside_release)))
-
-    @property
-    def ours(self) -> Rounds:
-        rounds = [*self.beside_postgres.rounds, *self.beside_release.rounds]
-        return Rounds(self.beside_release.name, rounds).where(target="self")
-
-    def line(self, what: str, figure: Callable[[Rounds, str], Figure], name: str, *, has_postgres: bool = True) -> Line:
-        def beside(taken: Rounds, target: str) -> Line:
-            ours, theirs = (figure(taken.where(target=each), name) for each in ("self", target))
-            return theirs, (ours / theirs).ranged
-
-        postgres = beside(self.beside_postgres, POSTGRES) if has_postgres else ("", "")
-        return what, figure(self.ours, name), *postgres, *beside(self.beside_release, RELEASE)
-
-    def rate_line(self, what: str) -> Line:
-        def reached(taken: Rounds) -> str:
-            return f"{taken.number('rate_per_s')}{', not kept' if 'False' in taken.text('rate_kept') else ''}"
-
-        postgres, release = self.beside_postgres.where(target=POSTGRES), self.beside_release.where(target=RELEASE)
-        return what, reached(self.ours), reached(postgres), "", reached(release), ""
-
-
 def blocks(plan: Plan) -> Table:
-    rounds, slow_s, fast_s = plan.size((5, 8, 5), (1, 1, 1))
+    """Declare the table `blocks`: plain blocks and uploads, beside PostgreSQL."""
+    rounds, slow_s, fast_s = plan.size((3, 8, 5), (1, 1, 1))
 
-    def take(scenario: str, rates: tuple[int, ...], duration_s: int, rounds_beside_release: int) -> Comparison:
+    def take(scenario: str, rates: tuple[int, ...], duration_s: int, rounds: int) -> Rounds:
         usual_s = 12 + 2 * len(rates) * (duration_s + 6)
         constants = {"blocks.workload.RATES_PER_S": rates}
-        postgres, release = (
-            bench(scenario, usual_s, target=each, duration_s=duration_s, constants=constants)
-            for each in ("postgres", RELEASE)
-        )
-        return Comparison(plan.take(postgres), plan.take(release, rounds_beside_release))
+        command = bench(scenario, usual_s, target="postgres", duration_s=duration_s, constants=constants)
+        return plan.take(command, rounds)
 
     block = take("block", (IDLE, SLOW), slow_s, rounds)
-    upload = take("upload", (SLOW,), slow_s, rounds)
-    idle = block.at(IDLE)
+    idle = block.where(asked_per_s=IDLE)
     return Table(
-        f"The rival is PostgreSQL {idle.beside_postgres.where(target=POSTGRES).text('version')}, and the release is"
-        f" {idle.beside_release.where(target=RELEASE).text('version')} ({RELEASE_COMMIT}). Up to {SLOW} a second, a"
-        f" round lasts {slow_s} s, and there is 1 round in turns with PostgreSQL and {counted(rounds, 'round')} in turns"
-        f" with the release. At {FAST} a second, each has 1 round of {fast_s} s.",
-        ("what", "GarbageTruck", "PostgreSQL with standbys", "against it", "the release", "against it"),
+        f"The rival is PostgreSQL {idle.where(target=POSTGRES).text('version')}. Up to {SLOW} a second, they take"
+        f" {counted(rounds, 'round')} of {slow_s} s in turns. At {FAST} a second, they take 1 round of {fast_s} s.",
+        ("what", "GarbageTruck", "PostgreSQL with standbys", "against it"),
         [
-            idle.line("idle servers, in percent of a core", Rounds.number, "server_cpu_percent"),
-            *_slow_lines(block.at(SLOW), "blocks"),
+            _compare("idle servers, in percent of a core", idle, Rounds.number, "server_cpu_percent"),
+            *_slow_lines(block.where(asked_per_s=SLOW), "blocks"),
             *_fast_lines(take("block", (FAST,), fast_s, 1), "blocks"),
-            *_slow_lines(upload, "uploads"),
+            *_slow_lines(take("upload", (SLOW,), slow_s, rounds), "uploads"),
             *_fast_lines(take("upload", (FAST,), fast_s, 1), "uploads"),
         ],
     )
 
 
-def _slow_lines(taken: Comparison, operations: str) -> list[Line]:
+def _compare(what: str, taken: Rounds, figure: Callable[[Rounds, str], Figure], name: str) -> Line:
+    """The ratio is taken within each round."""
+    ours, theirs = (figure(taken.where(target=each), name) for each in ("self", POSTGRES))
+    return what, ours, theirs, (ours / theirs).ranged
+
+
+def _entries_line(taken: Rounds) -> Line:
+    return "log entries for each", taken.where(target="self").number("entries_each"), "", ""
+
+
+def _slow_lines(taken: Rounds, operations: str) -> list[Line]:
     return [
-        taken.line(f"**{SLOW} {operations} a second:** processor time for each", Rounds.time, "cpu_ms_each"),
-        taken.line("of that, the callers'", Rounds.time, "clients_cpu_ms_each"),
-        taken.line("the leader's", Rounds.time, "leader_cpu_ms_each"),
-        taken.line("both followers'", Rounds.time, "followers_cpu_ms_each"),
-        taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
-        taken.line("a caller's p50", Rounds.time, "p50_ms"),
-        taken.line("a caller's p99", Rounds.time, "p99_ms"),
-        taken.line("from the end of its grace until the file is gone, p99", Rounds.time, "late_p99_ms"),
+        _compare(f"**{SLOW} {operations} a second:** processor time for each", taken, Rounds.time, "cpu_ms_each"),
+        _compare("of that, the callers'", taken, Rounds.time, "clients_cpu_ms_each"),
+        _compare("the leader's", taken, Rounds.time, "leader_cpu_ms_each"),
+        _compare("both followers'", taken, Rounds.time, "followers_cpu_ms_each"),
+        _entries_line(taken),
+        _compare("a caller's p50", taken, Rounds.time, "p50_ms"),
+        _compare("a caller's p99", taken, Rounds.time, "p99_ms"),
+        _compare("from the end of its grace until the file is gone, p99", taken, Rounds.time, "late_p99_ms"),
     ]
 
 
-def _fast_lines(taken: Comparison, operations: str) -> list[Line]:
+def _fast_lines(taken: Rounds, operations: str) -> list[Line]:
     """At a rate that is not kept, the time since an operation was due would only show the length of the run."""
+
+    def reached(target: str) -> str:
+        one = taken.where(target=target)
+        return f"{one.number('rate_per_s')}{', not kept' if 'False' in one.text('rate_kept') else ''}"
+
     return [
-        taken.rate_line(f"**{FAST} {operations} a second:** the rate reached"),
-        taken.line("processor time for each", Rounds.time, "cpu_ms_each"),
-        taken.line("of that, the leader's", Rounds.time, "leader_cpu_ms_each"),
-        taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
-        taken.line("a caller's p50, without queueing", Rounds.time, "unqueued_p50_ms"),
+        (f"**{FAST} {operations} a second:** the rate reached", reached("self"), reached(POSTGRES), ""),
+        _compare("processor time for each", taken, Rounds.time, "cpu_ms_each"),
+        _compare("of that, the leader's", taken, Rounds.time, "leader_cpu_ms_each"),
+        _entries_line(taken),
+        _compare("a caller's p50, without queueing", taken, Rounds.time, "unqueued_p50_ms"),
     ]
 
 

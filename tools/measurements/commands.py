@@ -9,7 +9,6 @@ import shlex
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from garbagetruck.cli.exits import Exit
@@ -24,9 +23,6 @@ VERSIONS = {
     "postgres_version": r"measuring PostgreSQL ([\d.]+)",
 }
 """How the bench's notes name the programs that really ran."""
-RELEASE_COMMIT = "6e869917"
-RELEASE = str(Path(sys.prefix, "releases", RELEASE_COMMIT))
-"""Where make installs the checkout of the release that this one is compared with."""
 
 
 class Unusable(Exception):
@@ -86,10 +82,9 @@ def bench(
     flags += [] if operations is None else ["--operations", str(operations)]
     flags += [] if duration_s is None else ["--duration", f"{round(1_000 * duration_s)}ms"]
     tuned = [f"{name}={json.dumps(value)}" for name, value in (constants or {}).items()]
-    rival = "release" if target == RELEASE else target
-    name = scenario if target == "self" else f"{scenario} beside {rival}"
-    if rival in {"etcd", "postgres", "release"}:
-        needs += (rival,)
+    name = scenario if target == "self" else f"{scenario} beside {target}"
+    if target in {"etcd", "postgres"}:
+        needs += (target,)
     return Command(
         name,
         (*(("-m", "tools.measurements.tuned_bench", *tuned) if tuned else GARBAGETRUCK), "bench", *flags),

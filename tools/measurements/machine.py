@@ -15,7 +15,6 @@ import psutil
 from garbagetruck import __version__
 from garbagetruck.chaos.processes.cgroup import make_cgroup
 from garbagetruck.storage.embedded.server import EmbeddedPostgresError, find_binaries
-from tools.measurements.commands import RELEASE
 
 GIB = 2**30
 BUSY_CORES = 0.3
@@ -59,9 +58,6 @@ def _lack(need: str) -> str | None:
             case "azurite":
                 is_installed = Path(sys.prefix, "azurite", ".installed").exists()
                 return None if is_installed else "Azurite is missing; make installs it if it finds npm"
-            case "release":
-                is_installed = Path(RELEASE, ".installed").exists()
-                return None if is_installed else "the last release is missing; make installs it from git's history"
             case "matplotlib" | "django_unused_media":
                 return None if find_spec(need) else f"{need} is missing; `make measurements` installs it"
             case "memory":

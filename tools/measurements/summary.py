@@ -1,44 +1,79 @@
 """Quotes some rows of the measurements in the README, so that the two pages never differ."""
 
 import re
+from dataclasses import dataclass
 
 from tools.measurements import ROOT, page
 from tools.measurements.figures import Table
 
 README = ROOT / "README.md"
 INTRODUCTION = (
-    "Three nodes and their callers shared one machine. PostgreSQL stands for a table of leases with two standbys, plus"
-    " a cleanup job. See [the method](docs/reference/measurements.md)."
+    "Each pair of figures was taken in turns on one machine. PostgreSQL stands for a table of leases with two standbys,"
+    " plus a cleanup job. See [the method](docs/reference/measurements.md)."
 )
-QUOTED = (
-    (
-        "processor time for one `temp_file` block, at 20 a second, in the client and all servers",
-        "blocks",
-        "**20 blocks a second:**",
+RIVALS = {
+    "survey": "django-unused-media",
+    "scratch": "PostgreSQL",
+    "blocks": "PostgreSQL",
+    "etcd": "etcd",
+    "postgres": "PostgreSQL",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    row: str
+    """How the first such row of its table begins."""
+    column: int
+
+    def read(self, table: str) -> str:
+        """Return the figure without its range."""
+        line = next(each for each in table.splitlines() if each.startswith(f"| {self.row}"))
+        return re.sub(r" \(.*?\)", "", line).split(" | ")[self.column]
+
+
+@dataclass(frozen=True, slots=True)
+class Quote:
+    words: str
+    """What the README calls the row."""
+    table: str
+    ours: Cell
+    theirs: Cell
+
+
+def _in_one_row(words: str, table: str, row: str, *, ours: int = 1, theirs: int = 2) -> Quote:
+    return Quote(words, table, Cell(row, ours), Cell(row, theirs))
+
+
+DRY_RUN = Cell("**100,000 files:**", 1)
+QUOTES = (
+    Quote("a survey of 100,000 files and their rows", "survey", Cell("a survey with known columns", 1), DRY_RUN),
+    Quote("the first `scan` of them, which also finds the columns", "survey", Cell("the whole `scan", 1), DRY_RUN),
+    _in_one_row(
+        "processor time for a scratch block, `temp_file(fallback=True)`, in the client and all servers",
+        "scratch",
+        "**200 blocks a second:**",
+        ours=2,
+        theirs=1,
     ),
-    ("the time that such a block takes (p50)", "blocks", "a caller's p50"),
-    ("leases taken per second, by 64 concurrent calls of one lease each", "etcd", "acquires a second, 64 in flight"),
-    (
-        "leases taken per second through our Python client, which batches calls",
-        "etcd",
-        "acquires a second through the Python client",
-    ),
-    ("latency of taking a lease, one call at a time (p50, p99)", "etcd", "p50 and p99 with one in flight"),
-    ("the pause in writes after `kill -9` of the leader", "etcd", "writes resume after"),
-    ("files leased, created and deleted per second, by 64 callers", "postgres", "such lives a second"),
+    _in_one_row("the same for a plain `temp_file` block", "blocks", "**20 blocks a second:**"),
+    _in_one_row("the time that a plain block takes (p50)", "blocks", "a caller's p50"),
+    _in_one_row("the pause in writes after `kill -9` of the leader", "etcd", "writes resume after"),
+    _in_one_row("leases taken per second, by 64 concurrent calls", "etcd", "acquires a second, 64 in flight"),
+    _in_one_row("files leased, created and deleted per second, by 64 concurrent callers", "postgres", "such lives"),
 )
-"""The README's words for a row, the table that has it, and how the first such row begins there."""
-RIVALS = {"blocks": "PostgreSQL", "etcd": "etcd", "postgres": "PostgreSQL"}
 
 
 def with_summary(readme: str, measurements: str) -> str:
-    tables, rows = page.parts_of(measurements), list[tuple[str, str, str]]()
-    for words, table, beginning in QUOTED:
-        line = next(each for each in tables[table].splitlines() if each.startswith(f"| {beginning}"))
-        ours, theirs = re.sub(r" \(.*?\)", "", line).split(" | ")[1:3]  # without the ranges
-        rows.append((words, ours, f"{_name_with_version(RIVALS[table], tables[table])}: {theirs}"))
+    tables = page.parts_of(measurements)
+    rows = [_fill_row(quote, tables[quote.table]) for quote in QUOTES]
     summary = Table(INTRODUCTION, ("", "GarbageTruck", "compared with"), rows)
     return page.with_parts(readme, {"summary": page.table_part(summary)})
+
+
+def _fill_row(quote: Quote, table: str) -> tuple[str, str, str]:
+    rival = _name_with_version(RIVALS[quote.table], table)
+    return quote.words, quote.ours.read(table), f"{rival}: {quote.theirs.read(table)}"
 
 
 def _name_with_version(rival: str, table: str) -> str:
