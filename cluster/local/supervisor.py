@@ -108,7 +108,9 @@ RESTART_DELAY_S_MIN = 0.5
 RESTART_DELAY_S_MAX = 30.0
 LOG_TAIL_LINES = 5
 DECIDED_BY_UP = (
-    "cluster.",
+    "cluster.id",
+    "cluster.incarnation",
+    "cluster.members",
     "node.id",
     "node.data_dir",
     "node.api",
@@ -144,6 +146,8 @@ def up(
     err = err or sys.stderr
     try:
         layout.validate_options(options)
+        if ignored := sorted(os.environ.keys() - build_node_environment(os.environ).keys()):
+            print(_format_for_terminal(f"ignoring {', '.join(ignored)}, because `up` chooses that itself"), file=err)
         with layout.lock_cluster_folder(options.data_dir.absolute()):
             cluster = layout.plan_cluster(options, new_cluster_id=new_cluster_id)
             layout.check_ports(cluster)

@@ -324,6 +324,21 @@ def test_nodes_do_not_inherit_variables_that_up_decides() -> None:
     assert set(inherited) == {"GARBAGETRUCK_LOG_LEVEL", "GARBAGETRUCK_NODE_DRAIN_TIMEOUT", "PATH"}
 
 
+def test_i21_nodes_take_a_grace_from_its_variable(tmp_path):
+    cluster = prepared(UpOptions(data_dir=tmp_path, nodes=1))
+    variables = build_node_environment({"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": "1h"})
+    assert load_settings(cluster.nodes[0].config, variables).settings.cluster.initial_grace_ms_min == 3_600_000
+
+
+def test_up_names_the_variables_that_it_ignores(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("GARBAGETRUCK_STORAGE_DSN", "postgresql://ann:secret@localhost/backup")
+    (tmp_path / "handlers.toml").write_text("broken, so that no node starts")
+    up(UpOptions(data_dir=tmp_path / "data", base_port=0, handlers=tmp_path / "handlers.toml"), new_cluster_id="c")
+    told = capsys.readouterr().err
+    assert "up: ignoring GARBAGETRUCK_STORAGE_DSN, because" in told
+    assert "secret" not in told
+
+
 def test_roots_with_dot_dot_are_normalized(tmp_path):
     above = tmp_path / ".." / tmp_path.name
     wanted = UpOptions(data_dir=above, nodes=1, file_roots=(above / "more",))
