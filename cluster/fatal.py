@@ -63,7 +63,7 @@ class CopyServed(Exception):
             f"another process is running on a copy of this node's folder: {seen}. The two could cast conflicting"
             " votes. Stop both, and delete the copy; then take this node out of the cluster, and add a new one with an"
             " empty folder"
-            " (docs/operations/membership.md)"
+            " (docs/operations/machines.md)"
         )
 
 

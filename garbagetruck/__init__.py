@@ -31,8 +31,8 @@ Example:
 # imports each name at its first use, so that `garbagetruck.cluster.machine` and other pure packages can be imported
 # without gRPC or the client. `base/forking.py` explains how importing the client avoids affecting other libraries.
 #
-# The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in
-# a checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
+# The folders `cluster`, `storage`, `survey`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic
+# links in a checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
 
 from garbagetruck import installation  # noqa: F401  # importing this module checks the installation
 lazy from garbagetruck.client import (

@@ -101,7 +101,7 @@ def photograph_resources() -> None:
         with truck.temp_file(prefix="export-", suffix=".csv", grace="15m", labels={"service": "reports"}):
             pass
         with truck.temp_dir(prefix="build-", grace="15m", labels={"service": "ci"}):
-            photograph(cluster, "/resources", DOCS / "learn/resources.png", height=430)
+            photograph(cluster, "/resources", DOCS / "manual/resources.png", height=430)
 
 
 def photograph_first_page() -> None:

@@ -12,7 +12,7 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PICTURE = ROOT / "docs/learn/demo.svg"
+PICTURE = ROOT / "docs/manual/demo.svg"
 SPEED = 3
 REST_S = 12
 """How long the final screen stays before the recording begins again."""

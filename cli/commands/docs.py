@@ -17,7 +17,7 @@ PACKAGE = Path(__file__).resolve().parents[2]
 SHARE = PACKAGE / "share" if path_is_folder(PACKAGE / "share") else PACKAGE
 """The folder that contains docs/, deploy/ and examples/. It is in the installed package, or is the source checkout."""
 MANUAL = SHARE / "docs"
-PARTS = ("learn", "guides", "operations", "reference")
+PARTS = ("manual", "guides", "operations", "reference")
 README_PAGES = {
     "demo": SHARE / "examples/upload_workflow/README.md",
     "internals": PACKAGE / "cluster/README.md",
@@ -57,7 +57,8 @@ def docs(
         rows = [{"page": each, "title": _read_page_title(file), "part": part} for each, (file, part) in pages.items()]
         print_rows(Output.TABLE, rows, (Column("PAGE"), Column("TITLE"), Column("PART")), "page")
         print_note(
-            "Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from."
+            "Begin with `garbagetruck docs tutorial`. Only the part `manual` is for reading; the rest is reference.",
+            "`docs deploy` and `docs examples` list files to start from.",
         )
     elif path_is_folder(found):
         print_data("\n".join(sorted(f"{name.rstrip('/')}/{each.name}" for each in found.glob("[!_.]*"))))

@@ -122,7 +122,7 @@ class ClusterSection:
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
     to create or join the cluster. After that, the node uses the cluster's member records
-    (docs/operations/membership.md), and reads only its own entry here. Set `api` to the port that clients use, so that
+    (docs/operations/machines.md), and reads only its own entry here. Set `api` to the port that clients use, so that
     they can discover the other members.
     """
 

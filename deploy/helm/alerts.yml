@@ -14,7 +14,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
-            Start it with its own data folder. If that is lost, replace the node (docs/operations/membership.md).
+            Start it with its own data folder. If that is lost, replace the node (docs/operations/machines.md).
       # Service discovery drops the target of a pod that is gone, so only the other nodes know that it is missing.
       - alert: GarbageTruckNodeMissing
         expr: >-

@@ -1,6 +1,6 @@
 """The views of django-drf-filepond, each under a lease. An abandoned upload is deleted with its folder and its rows.
 
-`garbagetruck docs existing-software` explains this file, and how to run it.
+README.md explains this file, and how to run it.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""A service for price lists, with no code that tidies up after a crash. `garbagetruck docs service` walks through it.
+"""A service for price lists, with no code that tidies up after a crash. README.md walks through it.
 
 python app.py api            takes uploads, which are ZIP files with CSV files in them
 python app.py worker         converts each upload into one file of JSON lines

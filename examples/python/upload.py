@@ -1,6 +1,6 @@
 """Writes two files. It keeps one, and the cluster deletes the other, even if this program is killed.
 
-Run it beside `garbagetruck up`, or set GARBAGETRUCK_ENDPOINTS. See docs/guides/temporary.md.
+Run it beside `garbagetruck up`, or set GARBAGETRUCK_ENDPOINTS. See docs/manual/temporary.md.
 """
 
 import garbagetruck

@@ -1,5 +1,5 @@
 // A tus server for resumable uploads. A finished upload stays, and an abandoned one is deleted.
-// `garbagetruck docs existing-software` explains this file, and how to run it.
+// README.md explains this file, and how to run it.
 import { resolve } from "node:path";
 import { FileStore } from "@tus/file-store";
 import { ERRORS, Server } from "@tus/server";

@@ -16,7 +16,7 @@ from tests.cluster_fixtures.pages import blocks
 PAGES = (
     *sorted(str(each.relative_to(ROOT)) for each in (ROOT / "docs/operations").rglob("*.md")),
     *(f"docs/guides/{each}.md" for each in ("erasing", "retention", "scan")),
-    "docs/reference/init.md",
+    *(f"docs/manual/{each}.md" for each in ("production", "trouble", "without-clients")),
     "docs/reference/listings.md",
 )
 SOURCES = (

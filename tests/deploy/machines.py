@@ -30,7 +30,7 @@ from tests.deploy.files import run
 from tests.programs import leave_out, program
 from tests.support.waiting import until
 
-PAGE = "docs/operations/production.md"
+PAGE = "docs/manual/production.md"
 PACKAGES = "acl,ca-certificates,libatomic1,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql,iproute2,curl"
 DEBIAN = Path(sys.prefix) / f"machine-{zlib.crc32(PACKAGES.encode()):08x}.tar"
 HOSTS = {"desk": 100, "db": 101, "app": 102, "s3": 103, **{f"n{each}": each for each in range(1, 6)}}

@@ -26,7 +26,7 @@ class Systemd:
     `machines.py` runs the real `send`.
     """
 
-    page = "docs/operations/production.md"
+    page = "docs/manual/production.md"
     founders = ("n1", "n2", "n3")
 
     def __init__(self, folder, database):

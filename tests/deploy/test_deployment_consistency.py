@@ -22,7 +22,7 @@ def test_every_deployment_names_the_current_version():
         "deploy/helm",
         "deploy/sidecar",
         "docs/operations/deploy",
-        "docs/learn/install",
+        "docs/manual/install",
         "docs/reference/packages",
     )
     texts = (text for path, text in committed_texts() if str(path).startswith(places))

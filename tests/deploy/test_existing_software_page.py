@@ -1,4 +1,4 @@
-"""The guide works as printed, and its two servers lose no upload and leave none, each under its own user.
+"""The pages of both examples work as printed, and their servers lose no upload and leave none, each under its own user.
 
 No test waits for a time. It abandons a further upload, and knows that the pause has run out when that one is gone.
 """
@@ -46,9 +46,14 @@ UNION ALL SELECT upload_id FROM django_drf_filepond_temporaryuploadchunked
 """
 
 
+class TusReader(Reader):
+    page = "examples/tus_server/README.md"
+    examples = ("examples/tus_server/server.js",)
+
+
 class GuideReader(Reader):
-    page = "docs/guides/existing-software.md"
-    examples = ("examples/tus_server/server.js", "examples/filepond/uploads.py")
+    page = "examples/filepond/README.md"
+    examples = ("examples/filepond/uploads.py",)
 
     def has_row(self, upload):
         return upload.id in self.desk.type(f'psql "$SITE_URL" -Atc "{ROWS}"').split()
@@ -109,7 +114,7 @@ def provide_packages(site, folder):
 
 @pytest.fixture(scope="module")
 def reader(machine_root, tmp_path_factory):
-    """A reader who has followed the whole page, and has then shortened the pause."""
+    """A reader who has followed both pages, and has then shortened the pause."""
     folder = tmp_path_factory.mktemp("site")
     run("sh", "-ec", CERTIFICATE, cwd=folder)
     with closing(Machines(machine_root, folder, shared=("uploads",))) as site:
@@ -117,12 +122,15 @@ def reader(machine_root, tmp_path_factory):
         provide_packages(site, folder)
         start_database(site, owners=("trial", "site"))
         with terminal(site, "desk") as desk, terminal(site, "n1") as n1:
-            reader = GuideReader(site, desk, n1)
+            _, reader = readers = TusReader(site, desk, n1), GuideReader(site, desk, n1)
             desk.type(GIVEN)
             n1.type("CHECKOUT=/opt/checkout")
-            reader.read_up_to("In production")
+            for each in readers:
+                each.read_up_to("In production")
             desk.type(CLUSTER)
-            reader.read_up_to("Limits")
+            for each in readers:
+                each.read_up_to("Limits")
+                assert each.unread == []
             desk.type("garbagetruck namespace set default --grace-min 1s --yes")
             for kind in (Tus, FilePond):
                 reader.restart(kind, "")
@@ -132,8 +140,7 @@ def reader(machine_root, tmp_path_factory):
                 n1.type("sudo journalctl --no-pager -o cat -n 60 -u tus -u filepond")
 
 
-def test_page_works_as_printed(reader):
-    assert reader.unread == []
+def test_each_server_has_its_own_user(reader):
     pids = "$(systemctl show --value -p MainPID garbagetruck tus filepond)"
     users = reader.n1.type(f"for pid in {pids}; do ps -o user:20= $pid; done")
     assert users.split() == ["garbagetruck", "tus", "filepond"]

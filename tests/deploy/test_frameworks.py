@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/guides/frameworks.md with Django and gunicorn, and with Celery and Redis."""
+"""Runs the manual's recipes for Django and gunicorn, and for Celery and Redis."""
 
 import os
 import re
@@ -25,7 +25,7 @@ from tests.support.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = ROOT / "docs/guides/frameworks.md"
+PAGE = ROOT / "docs/guides/patterns.md"
 LARGE_BYTES = 3_000_000
 """Django writes an upload of this size to a file."""
 BESIDES_THE_PAGE = {
@@ -78,7 +78,7 @@ def load(path):
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("shop")
-    documented = {re.match(r"# (\S+)", each)[1]: each for each in blocks(PAGE, "python")}
+    documented = {found[1]: each for each in blocks(PAGE, "python") if (found := re.match(r"# (\S+)", each))}
     for name, content in (documented | BESIDES_THE_PAGE).items():
         (folder / name).write_text(content)
     (folder / "files").mkdir()
@@ -200,7 +200,7 @@ def test_file_of_lost_message_expires_with_ticket(queue, cluster, project):
 def gunicorn(project, *flags):
     """Runs the page's command, and gives its port."""
     port = free_base_port(1) + 1
-    (command,) = (each.removeprefix("$ ").split() for each in blocks(PAGE, "console"))
+    (command,) = (each.removeprefix("$ ").split() for each in blocks(ROOT / "docs/manual/outages.md", "console"))
     flags = [*flags, "--workers=2", "--max-requests=1", f"--bind=127.0.0.1:{port}", "--no-control-socket"]
     variables = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with running("env", *command, *flags, port=port, cwd=project, env=variables):

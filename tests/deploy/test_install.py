@@ -16,7 +16,7 @@ from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE, DETAILS = "docs/learn/install.md", "docs/reference/packages.md"
+PAGE, DETAILS = "docs/manual/install.md", "docs/reference/packages.md"
 ACQUIRE = """
 import garbagetruck, garbagetruck.testing
 with garbagetruck.testing.Cluster() as cluster, garbagetruck.connect_sync() as truck:

@@ -19,7 +19,7 @@ from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = "".join((ROOT / "docs" / each).read_text() for each in ("learn/install.md", "reference/packages.md"))
+PAGE = "".join((ROOT / "docs" / each).read_text() for each in ("manual/install.md", "reference/packages.md"))
 PACKAGES = {"garbagetruck-client", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}
 FIXTURE = "import garbagetruck.testing as testing\nwith testing.Cluster() as cluster: cluster.advance('1s')"
 WORKER = """

@@ -12,8 +12,7 @@ from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(2_400)]
 
-PRODUCTION, MOVING = "docs/operations/production.md", "docs/operations/moving-a-root.md"
-GROWING = "docs/operations/three-nodes.md"
+PRODUCTION, MOVING = "docs/manual/production.md", "docs/operations/moving-a-root.md"
 
 
 @pytest.fixture(params=["4.2", "3"])
@@ -64,13 +63,13 @@ def test_i1_a_root_moves_to_nfs_and_one_machine_grows_to_three(site):
     site.until(lambda: not service("trashed.path.exists()"))
 
     move(site, "second", ["n1"])
-    site.follow(GROWING, "Grow to three", part=slice(1))
+    site.follow(PRODUCTION, "Grow to three", part=slice(1))
     site.mount("n2", "", "second", ROOT)
     assert "lookupcache=positive" in site.attempt("sh production/send --join n2.example.com")[1]
     site.type(f"umount {ROOT}", "n2")
     for node in NODES[1:]:
         site.mount(node, ADVISED, "second", ROOT)
-    site.follow(GROWING, "Grow to three", part=slice(1, None))
+    site.follow(PRODUCTION, "Grow to three", part=slice(1, None))
     assert re.search("voters: 3 of 3", site.until_warned("safe to stop one"))
     move(site, "first", NODES)
 

@@ -1,4 +1,4 @@
-"""The pages on production, three nodes and `init` work as printed, for ordinary users under a real systemd."""
+"""The pages on production and on its machines work as printed, for ordinary users under a real systemd."""
 
 import json
 import re
@@ -16,8 +16,8 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 
-RECOVERY, MEMBERS = "docs/operations/disaster-recovery.md", "docs/operations/membership.md"
-GROWING, INIT = "docs/operations/three-nodes.md", "docs/reference/init.md"
+RECOVERY, MACHINES = "docs/operations/disaster-recovery.md", "docs/operations/machines.md"
+UPGRADING = "docs/operations/upgrading.md"
 NO_TRASH = "A root without a trash"
 BY_HAND = "scp -r production/n1.example.com n1.example.com:"
 THREE = ("n1", "n2", "n3")
@@ -50,9 +50,8 @@ def printed(output):
 
 
 def restart(site, *nodes):
-    heading, page = ("Restart", PAGE) if len(nodes) == 1 else ("Restart in turn", GROWING)
     for node in nodes:
-        site.follow(heading, page=page, n1=node)
+        site.follow("Restart", part=slice(1) if len(nodes) == 1 else slice(None), n1=node)
 
 
 def back_up(site, *nodes):
@@ -66,7 +65,7 @@ def back_up(site, *nodes):
 
 
 def shorten_scratch(site):
-    site.follow("Scratch data", page=INIT)
+    site.type("garbagetruck namespace set default --scratch-grace 10s")
     (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", site.follow("Create the cluster", part=slice(1, None)))
     until(lambda: not (site.folder / made).exists(), 30)
 
@@ -116,8 +115,8 @@ def test_one_machine_grows_to_three_under_load(site):
     with load(site):
         restart(site, "n1")
         site.boot("n2", "n3")
-        output = site.follow("Grow to three", page=GROWING)
-        assert all(f"\n{each}\n" in output for each in commands_of("Grow to three", GROWING)[1:4]), "init prints them"
+        output = site.follow("Grow to three")
+        assert all(f"\n{each}\n" in output for each in commands_of("Grow to three")[1:4]), "init prints them"
         assert set(voters(site)) == {f"{each}.example.com" for each in THREE}
         site.type("garbagetruck status")
 
@@ -134,29 +133,29 @@ def test_one_machine_grows_to_three_under_load(site):
                 f"{BY_HAND} && ssh n1.example.com sh n1.example.com/install --bootstrap"
             )
             assert "member remove" in site.refusal("sh production/send --join n1.example.com")
-            site.follow("Replace a machine", page=GROWING, n3="n1")
+            site.follow("Replace a machine", n3="n1")
 
         shutil.rmtree(site.desk / "production/n3.example.com")
         assert "keeps its old grants" in site.refusal("sh production/send")
         site.type("garbagetruck init production --node n3.example.com")
         site.follow("Change something")
-        site.follow(NO_TRASH, page=INIT, part=slice(1))
+        site.follow(NO_TRASH, page=MACHINES, part=slice(1))
         back_up(site, *THREE)
         site.type(re.search("`(touch .*?)`", site.type("garbagetruck status || true"))[1], "n2", "root")
-        site.type(f"until {commands_of(NO_TRASH, INIT)[-1]}; do sleep 1; done", "n1")
-        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow(NO_TRASH, page=INIT, part=slice(1, None)))
+        site.type(f"until {commands_of(NO_TRASH, MACHINES)[-1]}; do sleep 1; done", "n1")
+        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow(NO_TRASH, page=MACHINES, part=slice(1, None)))
         until(lambda: not (site.folder / made).exists())
-        site.follow("Upgrade")
-        site.follow("Stopping a node", page=MEMBERS)
-        site.follow("", page=MEMBERS)
+        site.follow("Install the new version", page=UPGRADING)
+        site.follow("The steps of an upgrade", page=UPGRADING)
+        site.follow("Members", page=MACHINES)
     assert grace_ms(site) == 1_000, "only the founding sets it"
     assert site.unread() == {"Prepare each machine"}, "`machine_root` has run that"
-    assert site.unread(GROWING) == site.unread(INIT) == set()
+    assert site.unread(UPGRADING) == set()
 
-    site.follow("Removing a node", page=MEMBERS, n5="n3")
+    site.follow("Removing a node", page=MACHINES, n5="n3")
     until(lambda: "69" in site.type("systemctl show garbagetruck --property ExecMainStatus", "n3", quiet=True), 60)
     assert "NRestarts=0" in site.type("systemctl show garbagetruck --property NRestarts", "n3")
-    assert site.unread(MEMBERS) == set()
+    assert site.unread(MACHINES) == set()
 
 
 @pytest.mark.parametrize("loss", ["A majority of the disks is gone", "Every disk is gone", "From a file"])

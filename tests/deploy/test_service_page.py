@@ -75,7 +75,7 @@ def site(machine_root, tmp_path):
 class ServiceReader(Reader):
     """What the test does between the page's sections."""
 
-    page = "docs/guides/service.md"
+    page = "examples/price_lists/README.md"
     examples = ("examples/price_lists/app.py",)
     looks = re.compile(r"(curl -sS localhost|garbagetruck cleanup list|sudo journalctl)[^|]*")
 

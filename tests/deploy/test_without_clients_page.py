@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = "docs/operations/without-clients.md"
+PAGE = "docs/manual/without-clients.md"
 CHECK = "config check --config /etc/garbagetruck/node.toml"
 SHORT_WINDOW = """echo 'undo_window = "4s"' | sudo tee -a /etc/garbagetruck/node.toml"""
 

@@ -1,4 +1,4 @@
-"""Browsers for the examples of docs/guides/existing-software.md. Each object is one upload on the machine n1."""
+"""Browsers for the examples `tus_server` and `filepond`. Each object is one upload on the machine n1."""
 
 import http.client
 import os

@@ -15,7 +15,7 @@ from tests.cluster_fixtures.local import processes_of
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import until
 
-PAGE = (ROOT / "docs/learn/tutorial.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/manual/tutorial.md").read_text(encoding="utf-8")
 
 
 def files():

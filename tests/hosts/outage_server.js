@@ -1,4 +1,4 @@
-// The site of docs/guides/outages.md on Express, for test_outage.py. Its argument is the port.
+// The site of docs/manual/outages.md on Express, for test_outage.py. Its argument is the port.
 "use strict";
 
 const { readFile, writeFile } = require("node:fs/promises");

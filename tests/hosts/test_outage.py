@@ -1,4 +1,4 @@
-"""The site of docs/guides/outages.md, on gunicorn and on Express, while its cluster fails for a minute.
+"""The site of docs/manual/outages.md, on gunicorn and on Express, while its cluster fails for a minute.
 
 This is also the benchmark of docs/reference/measurements.md. `--capture=no` shows its figures.
 """
@@ -29,7 +29,7 @@ from tests.hosts.relay import Relay
 from tests.programs import program
 from tests.support.waiting import eventually
 
-PAGE = (ROOT / "docs/guides/outages.md").read_text()
+PAGE = (ROOT / "docs/manual/outages.md").read_text()
 WSGI = """
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application

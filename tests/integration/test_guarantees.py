@@ -1,4 +1,4 @@
-"""Each sentence of docs/learn/guarantees.md, with the tests that try it together with another feature."""
+"""Each sentence of the manual's guarantees, with the tests that try it together with another feature."""
 
 import re
 import shutil
@@ -30,60 +30,46 @@ from tests.unit.api.stand import stand
 from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, row
 
 TESTS = Path(__file__).parents[1]
-PAGE = TESTS.parent / "docs/learn/guarantees.md"
+PAGE = TESTS.parent / "docs/manual/when-things-go.md"
+RULES = TESTS.parent / "docs/guides/client.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
-    ("A block with `fallback=True` deletes",): "block_makes_no_call_and_deletes_its_thing",
-    ("GarbageTruck deletes a file", "A program attaches the", "`temp_file` and `temp_dir` attach"): (
-        "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
-    ),
-    ("If you lease `avatars/7.jpg`",): "i1_destination_that_a_lease_would_clean_is_refused",
-    ("A block or command with",): (
-        "i21_failed_job_loses_only_the_file_that_it_made i21_killed_command_spares_the_old_files_of_a_worker"
-    ),
     ("The promises in this", "They also hold when", "They even hold if"): (
         "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
         " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
-    ),
-    ("The file is then",): (
-        "i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing"
+        " i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing"
         " i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again"
     ),
-    ("After the lease has",): "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
-    ("Its file stays, because", "The extra hour also"): (
+    ("Its folder stays, because", "A program that only"): (
         "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
         " i18_silent_holder_keeps_its_lease_for_an_hour i18_silence_loses_nothing"
-        " i18_cut_off_command_keeps_its_file"
+        " i18_cut_off_command_keeps_its_file exit_and_session_without_a_stream_expire_at_their_ttl"
+        " i7_i8_cluster_time_stops_in_an_outage i15_files_survive_certificate_expiry"
     ),
-    ("All these also survive",): (
-        "i15_files_survive_outage_of_two_ttls i15_open_block_resumes_after_long_restore"
-        " i21_default_session_keeps_the_result_after_an_outage i21_long_outage_spares_the_command_and_its_result"
-    ),
-    ("If the cluster is running", "If the program reconnects", "The cluster allows this"): (
-        "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
-    ),
+    ("If the program reconnects",): "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
     ("On a local Linux", "A locked file is"): (
         "i18_run_locks_its_folder i18_lock_of_another_user_in_a_container_counts i18_lock_outlasts_the_lease"
     ),
-    ("There is no extra", "Its files are safe", "Time during which the"): (
-        "exit_and_session_without_a_stream_expire_at_their_ttl i7_i8_cluster_time_stops_in_an_outage"
-        " i15_files_survive_certificate_expiry"
+    ("Nothing is deleted, and",): (
+        "i15_files_survive_outage_of_two_ttls i15_open_block_resumes_after_long_restore"
+        " i21_default_session_keeps_the_result_after_an_outage i21_long_outage_spares_the_command_and_its_result"
+        " i7_i8_cluster_time_stops_in_an_outage"
     ),
     ("The call returns a", "The program that receives"): (
         "workflow_survives_kills_and_duplicates tickets_pass_between_languages_and_grants"
         " i12_ticket_of_a_refused_receiver_leaves_a_hold"
     ),
-    ("The report stays, because", "It stays until somebody", "Only a caller in"): (
+    ("The report stays, because", "It stays until somebody"): (
         "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
         " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
     ),
-    ("`keep()` and `hand_over` return",): "i21_file_survives_a_power_cut i21_tree_survives_a_power_cut",
-    ("No other lease can", "A permanent file also"): (
+    ("No other lease can",): (
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
-    ("A file in a declared", "A file stays as long"): (
+    ("`keep()` and `hand_over` return",): "i21_file_survives_a_power_cut i21_tree_survives_a_power_cut",
+    ("A file stays as long",): (
         "i19_file_goes_after_the_undo_window_of_its_last_row i19_every_row_has_its_file"
         " mention_at_the_end_spares_and_a_whole_window_follows_it i19_example_prints_what_its_page_shows"
     ),
@@ -91,105 +77,72 @@ TRIED_BY = {
         "i19_file_that_was_never_named_goes_only_in_a_folder_of_unnamed"
         " lease_says_nothing_of_a_file_that_was_written_after_it"
     ),
-    (
-        "If the cluster cannot list",
-    ): "old_grants_get_a_remedy_and_are_enough_for_an_erasure i19_nothing_goes_while_a_column_is_gone",
+    ("If the cluster cannot list",): (
+        "old_grants_get_a_remedy_and_are_enough_for_an_erasure i19_nothing_goes_while_a_column_is_gone"
+    ),
     ("If many files lose",): "too_many_files_wait_whatever_the_time_and_a_later_limit",
     ("A second cluster that",): "other_founding_changes_nothing_until_it_has_overruled",
-    ("If a row names a", "A short name such"): "i19_file_comes_back_and_a_short_name_waits_for_an_approval",
-    ("A file's name is not",): (
-        "i19_mention_spares_a_file_unless_its_table_is_ignored file_stays_while_any_database_needs_it"
-    ),
-    ("The database does not refuse", "That row has no"): "i19_late_row_has_its_file_again_until_the_trash_is_emptied",
-    ("With the option `keep_if`", "If the query finds"): (
-        "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
-        " i14_keep_if_function_sees_rewritten_table"
-    ),
-    ("The cluster can remember",): "i9_file_confirmed_after_the_backup_stays",
-    ("The file is not",): (
-        "i1_hold_outlasts_restore_and_erasure i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten"
-    ),
-    ("When a hold runs",): "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
-    ("As long as the", "The cluster then puts"): (
+    ("As long as the",): (
         "i12_removed_authority_protects_clients_files i12_lockouts_hold_outlasts_the_comeback"
         " i12_refused_renewal_protects_file"
     ),
-    ("The node notices the", "The node deletes nothing"): (
+    ("The node deletes nothing",): (
         "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked"
         " i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners"
     ),
-    ("A file with a cleanup",): "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes",
-    ("If a deletion fails",): "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
-    ("A lease call that", "The session would go", "The exception is a", "The library then leaves"): (
-        "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released"
-    ),
-    ("If you use `temp_file`", "The other rules are"): (
+    ("A reader without a", "Every program that reads"): (
         "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket"
     ),
-    (
-        "Take the lease first",
-        "If you create the file first",
-    ): "i4_the_grace_outlasts_a_slow_presigned_upload",
-    (
-        "If you create the file after",
-        "In both cases, the file",
-    ): "i1_file_created_after_observe_stays",
-    ("Make every program that", "You take a lease"): "i1_reader_blocks_unkeep_under_other_name",
-    ("Programs that only read", "A reader should pass"): "i1_reader_is_refused_during_folder_unkeep",
-    ("Remember that a lease",): "a_retry_joins_the_readers_of_a_kept_resource",
-    ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
-    ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
-    (
-        "Check whether a delayed",
-        "The answer depends on",
-        "Some handlers are safe",
-        "Others need you to",
-    ): ("i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"),
-    ("If a firewall resets",): (
+    ("A program that is silent", "It then gets an", "If a firewall resets"): (
         "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody"
         " i15_holder_learns_that_it_is_too_late"
     ),
-    (
-        "Some handlers cannot tell",
-        "With those handlers",
-    ): ("i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"),
-    ("If you close a", "The block's file"): "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
-    ("An operator can cause", "An operator can also"): (
-        "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
-    ),
-    ("An erasure overrules",): (
-        "tickets_and_long_timers_stay_on_record_but_delay_nothing i14_keep_under_another_name_ends_only_by_path"
-    ),
-    ("The cluster has a",): "keep_size_estimate_matches_memory_use",
-    ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
-    ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
-    ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
+    ("`keep()` does not protect", "Any other program can"): (
         "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
         " i21_link_into_a_temporary_thing_is_not_kept"
     ),
     ("If you make a folder",): "i14_kept_folder_keeps_its_empty_folders",
-    ("With the lower-level API", "Making that name permanent"): "name_kept_without_a_cleanup_protects_no_target",
-    ("If you restore the",): (
+    ("When its memory of",): (
+        "full_table_evicts_from_largest_namespace keep_size_estimate_matches_memory_use"
+        " status_warns_as_keep_budget_fills"
+    ),
+    ("The cluster cannot see", "Some values and databases"): (
+        "i19_mention_spares_a_file_unless_its_table_is_ignored file_stays_while_any_database_needs_it"
+    ),
+    ("An operator can cause",): (
+        "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
+        " tickets_and_long_timers_stay_on_record_but_delay_nothing i14_keep_under_another_name_ends_only_by_path"
+    ),
+    ("A backup may lack",): (
         "i14_a_restore_may_undo_a_later_keep_but_no_commit i9_restore_warns_of_lost_holds_and_keeps"
     ),
-    ("The restored cluster therefore",): "i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted",
-    ("A file that was", "That file stays, unless"): "i4_new_things_pass_those_in_doubt",
-    ("A deleted file stays",): (
+    ("A restored cluster therefore",): "i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted",
+    ("Not every deletion can", "There is no trash"): (
         "i21_a_root_has_a_trash_with_a_floor_by_default i1_retry_after_a_failover_spares_a_restored_file"
     ),
-    ("Objects and rows come",): "i21_no_page_or_example_recommends_the_fence_that_destroys_versions",
+    ("A block with `fallback=True` deletes",): "block_makes_no_call_and_deletes_its_thing",
     ("The cluster empties the",): (
         "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"
     ),
-    ("Files, S3 objects, database", "For example, deleting a"): (
-        "i13_worker_answer_decides_outcome nodes_follow_swapped_root_symlink"
+    ("Objects and rows come",): "i21_no_page_or_example_recommends_the_fence_that_destroys_versions",
+    ("Take the lease first", "If you create the file first"): "i4_the_grace_outlasts_a_slow_presigned_upload",
+    ("If you create the file after", "In both cases, the file"): "i1_file_created_after_observe_stays",
+    ("Make every program that",): "i1_reader_blocks_unkeep_under_other_name i1_reader_is_refused_during_folder_unkeep",
+    ("A lease is not",): "a_retry_joins_the_readers_of_a_kept_resource",
+    ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
+    ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
+    ("Check whether a delayed", "The answer depends on", "Some handlers are safe", "Others need you to"): (
+        "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"
+        " i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
     ),
 }
 """How the sentences of one promise begin -> its tests, without `test_`."""
 
 
 def sentences():
-    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", PAGE.read_text()).replace("**", "")
+    text = re.search(r"(?s)## What is not deleted.*(?=^Next)", PAGE.read_text(), re.MULTILINE)[0]
+    text += re.search(r"(?s)## What your application must do.*?(?=\n## )", RULES.read_text())[0]
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", text).replace("**", "")
     text = re.sub(r"^#.*$", "", text, flags=re.MULTILINE)
     parts = re.split(r"\n\n|(?<=\.)\s", re.sub(r"^(-|\d\.) ", "", text, flags=re.MULTILINE))
     return [" ".join(each.split()) for each in parts if each.strip()]

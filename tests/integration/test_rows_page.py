@@ -1,4 +1,4 @@
-"""Runs docs/guides/rows.md: its `scan` writes the handlers, its options are added, and a cluster skips the weeks."""
+"""Runs docs/manual/rows.md: its `scan` writes the handlers, its options are added, and a cluster skips the weeks."""
 
 import re
 import sqlite3
@@ -14,10 +14,10 @@ import pytest
 from garbagetruck.testing import Cluster
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures import pages
-from tests.integration.cleanup.manual import blocks
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
 
-PAGE = ROOT / "docs/guides/rows.md"
+PAGE = ROOT / "docs/manual/rows.md"
+RECIPES = PAGE.read_text() + (ROOT / "docs/reference/references.md").read_text()
 SCAN, _ = pages.blocks(PAGE)[0].commands
 TABLES = """
 CREATE TABLE photos (path text);
@@ -32,7 +32,7 @@ CAT, DOG, OWL = (f"photos/{each}.jpg" for each in ("cat", "dog", "owl"))
 
 def shown(heading, language="toml"):
     """The first block in that language below a heading."""
-    return re.search(rf"(?s)# {heading}\n.*?```{language}\n(.*?)```", PAGE.read_text())[1]
+    return re.search(rf"(?s)# {heading}\n.*?```{language}\n(.*?)```", RECIPES)[1]
 
 
 class Application:
@@ -267,7 +267,5 @@ def test_i19_django_needs_no_change(app):
 
 def test_page_shows_the_examples_code():
     """The example's own tests run the recipe for drafts."""
-    code = [each for each in blocks(PAGE, "python") if each.startswith("def ")]
-    assert code
-    assert [each for each in code if each not in (ROOT / "examples/photos/app.py").read_text()] == []
+    assert shown("Drafts", "python") in (ROOT / "examples/photos/app.py").read_text()
     assert shown("Drafts") in (ROOT / "examples/photos/handlers.toml").read_text()

@@ -15,7 +15,7 @@ import typer.main
 
 import garbagetruck
 from garbagetruck.cli.app import app
-from tests.cluster_fixtures.releases import NEWEST, RELEASES, ROOT
+from tests.cluster_fixtures.releases import NEWEST, ROOT
 
 MODULES = (
     "garbagetruck",
@@ -30,9 +30,9 @@ SERVICES = ("access", "cleanups", "namespaces", "resources", "sessions", "snapsh
 
 def test_released_names_exist_or_are_in_the_changelog():
     released = json.loads(Path(__file__).with_name(NEWEST).joinpath("surface.json").read_text())
-    news, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {RELEASES[NEWEST].version}")
+    # The steps for older versions name much that still exists.
+    news, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition("\n### Upgrading from a version before")
     assert heading
-    news = news.partition("\n### Upgrading from a version before")[0]  # those steps name much that still exists
     today, excused = surface(), set(re.findall(r"[\w-]+", news)) | set(re.findall(r"[\w.]*\w", news))
     # An owner that has gone is itself one of the names of another.
     gone = {owner: set(names.split()) - today[owner] - excused for owner, names in released.items() if owner in today}

@@ -21,7 +21,7 @@ SCRATCH = "/srv/scratch/root"
 """It has no trash, and lies below its mount point."""
 POINTS = {"first": ROOT, "second": "/srv/scratch"}
 USER = "garbagetruck"
-SECTION = (CHECKOUT / "docs/operations/three-nodes.md").read_text().partition("## A root on NFS")[2]
+SECTION = (CHECKOUT / "docs/operations/deploy/nfs.md").read_text()
 EXPORT, ADVISED = re.search(r"/24\((.*),root_squash\)", SECTION)[1], re.search(r"vers=4.2,(\S+)", SECTION)[1]
 PATIENCE_S = 150
 

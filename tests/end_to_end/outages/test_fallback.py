@@ -264,7 +264,7 @@ def test_i1_forked_child_deletes_nothing_and_other_ends_leave_nothing(python, pr
 def test_the_manual_keeps_a_result(python, node, tmp_path, monkeypatch):
     (tmp_path / "garbagetruck-data").symlink_to(node.files.parent)
     monkeypatch.chdir(tmp_path)
-    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/outages.md").read_text(), re.DOTALL)[-1]
+    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/blocks.md").read_text(), re.DOTALL)[-1]
     python(f"import garbagetruck\n{source}")
     assert (node.files / "reports/7.txt").read_text() == "done"
 

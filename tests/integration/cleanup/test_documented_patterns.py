@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 PAGE = ROOT / "docs/guides/patterns.md"
 PREVIEWS, SCHEMAS = blocks(PAGE, "toml")
-(FIXTURE,) = blocks(PAGE, "python")
+_, FIXTURE = blocks(PAGE, "python")
 SHORT_TTL_S = 3
 
 

@@ -26,7 +26,7 @@ from tests.unit.cleanup.fakes import ProbeHandler
 PAGES = (
     *(page for page in MANUAL if page.name != "plug-ins.md"),  # its configuration stands with its example
     ROOT / "docs/guides/confirm.md",
-    ROOT / "docs/guides/uploads.md",
+    ROOT / "docs/manual/uploads.md",
     ROOT / "docs" / "examples" / "handlers" / "README.md",
     ROOT / "docs" / "examples" / "services" / "README.md",
 )

@@ -248,7 +248,7 @@ def test_child_connects_only_outside_of_blocks():
 
 @pytest.mark.long
 def test_programs_of_the_manual_run():
-    source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/temporary.md").read_text(), re.DOTALL))
+    source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/manual/temporary.md").read_text(), re.DOTALL))
     assert printed_by(source).startswith("b'picture'")
 
 

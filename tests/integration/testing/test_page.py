@@ -1,4 +1,4 @@
-"""Runs the tests that docs/guides/testing.md shows, and the services of docs/guides/uploads.md."""
+"""Runs the tests that docs/manual/testing.md shows, and the services of docs/manual/uploads.md."""
 
 import queue
 import subprocess
@@ -13,7 +13,7 @@ from tests.integration.cleanup.manual import ROOT, blocks
 
 @pytest.mark.long
 def test_documented_tests_pass_as_printed(tmp_path):
-    shown = blocks(ROOT / "docs/guides/testing.md", "python")
+    shown = blocks(ROOT / "docs/manual/testing.md", "python")
     (tmp_path / "test_report.py").write_text("\n\n".join(shown))
     ran = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (ran.returncode, f" {len(shown)} passed " in ran.stdout) == (0, True), ran.stdout
@@ -21,7 +21,7 @@ def test_documented_tests_pass_as_printed(tmp_path):
 
 def uploads_page(**names):
     page = {"garbagetruck": garbagetruck, **names}
-    exec("".join(blocks(ROOT / "docs/guides/uploads.md", "python")), page)
+    exec("".join(blocks(ROOT / "docs/manual/uploads.md", "python")), page)
     return page
 
 
@@ -68,7 +68,8 @@ def test_ticket_names_the_object_that_was_written(cluster):
 
 
 def test_one_ticket_covers_both_files(cluster):
-    messages, page = queue.Queue(), uploads_page(UPLOADS=cluster.root)
+    messages, page = queue.Queue(), {"garbagetruck": garbagetruck, "UPLOADS": cluster.root}
+    exec(next(each for each in blocks(ROOT / "docs/guides/client.md", "python") if "def accept_both" in each), page)
     for name in ("kept", "rejected", "late"):
         page["accept_both"](name, b"a picture", "a cat", messages)
     tickets = dict(messages.queue)

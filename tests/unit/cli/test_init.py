@@ -423,9 +423,9 @@ def test_bad_source_changes_nothing(folder, name, text, arguments, told):
 
 
 def test_page_reaches_a_temp_dir_in_five_commands_and_600_words():
-    page, three = "docs/operations/production.md", "docs/operations/three-nodes.md"
+    page = "docs/manual/production.md"
     first = [each for block in blocks(page) if block.heading == "Create the cluster" for each in block.commands]
-    further = [each for block in blocks(three) if block.heading == "Grow to three" for each in block.commands]
+    further = [each for block in blocks(page) if block.heading == "Grow to three" for each in block.commands]
     assert "temp_dir(" in first[-1]
     assert len(first) <= 5
     assert 0 < len(further) <= 2 * 3

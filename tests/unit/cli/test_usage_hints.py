@@ -40,7 +40,7 @@ def run(line, **variables):
         ("docs docs/reference/cli.md#watching", 0, "# The command line"),
         ("docs handlers/file.md", 0, "# "),
         ("docs CHANGELOG.md", 0, "# "),
-        ("docs guides", 0, "guides/uploads.md"),
+        ("docs manual", 0, "manual/uploads.md"),
         ("docs decisions/README", 0, "# "),
         ("docs deploy", 0, "deploy/"),
         ("docs client/node", 0, "client/node/package.json"),
