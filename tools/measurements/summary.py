@@ -50,15 +50,16 @@ QUOTES = (
     Quote("a survey of 100,000 files and their rows", "survey", Cell("a survey with known columns", 1), DRY_RUN),
     Quote("the first `scan` of them, which also finds the columns", "survey", Cell("the whole `scan", 1), DRY_RUN),
     _in_one_row(
-        "processor time for a scratch block, `temp_file(fallback=True)`, in the client and all servers",
+        "processor time for a scratch block, `temp_file(fallback=True)`, at 200 a second, in the client and all servers",
         "scratch",
         "**200 blocks a second:**",
         ours=2,
         theirs=1,
     ),
-    _in_one_row("the same for a plain `temp_file` block", "blocks", "**20 blocks a second:**"),
+    _in_one_row("the same for a plain `temp_file` block, at 20 a second", "blocks", "**20 blocks a second:**"),
     _in_one_row("the time that a plain block takes (p50)", "blocks", "a caller's p50"),
     _in_one_row("the pause in writes after `kill -9` of the leader", "etcd", "writes resume after"),
+    _in_one_row("the time to take one lease (p50, p99)", "etcd", "p50 and p99 with one in flight"),
     _in_one_row("leases taken per second, by 64 concurrent calls", "etcd", "acquires a second, 64 in flight"),
     _in_one_row("files leased, created and deleted per second, by 64 concurrent callers", "postgres", "such lives"),
 )
