@@ -224,7 +224,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_MEMBERSHIP_CHANGE_PENDING: _ErrorReason.ValueType  # 42
     """Another member is joining or leaving. Metadata: `member`, `role` (`learner` or `leaving`).
     Remedy: Wait until `member list` shows that it votes or is gone. `status` says why it waits; see
-    docs/operations/membership.md.
+    docs/operations/machines.md.
     """
     ERROR_REASON_LAST_VOTER: _ErrorReason.ValueType  # 43
     """The only voting member cannot be removed.
@@ -529,7 +529,7 @@ Remedy: Read it again, and decide again.
 ERROR_REASON_MEMBERSHIP_CHANGE_PENDING: ErrorReason.ValueType  # 42
 """Another member is joining or leaving. Metadata: `member`, `role` (`learner` or `leaving`).
 Remedy: Wait until `member list` shows that it votes or is gone. `status` says why it waits; see
-docs/operations/membership.md.
+docs/operations/machines.md.
 """
 ERROR_REASON_LAST_VOTER: ErrorReason.ValueType  # 43
 """The only voting member cannot be removed.
