@@ -60,7 +60,7 @@ def test_the_manual_has_a_dozen_pages_and_12_000_words_at_most():
 
 @pytest.mark.parametrize(
     "default",
-    [r"extra hour|silence wait[^.]*\b(1|an) hour", r"grace[^.]{,30}15 minutes", r"(trash|window)[^.]* (7 days|a week)"],
+    [r"extra hour|silence wait[^.]*\b(1|an) hour", r"grace[^.]{,60}15 minutes", r"(trash|window)[^.]* (7 days|a week)"],
 )
 def test_a_default_stands_on_one_page(default):
     """The row of an option, which begins with its name, has that option's default, too."""

@@ -333,7 +333,8 @@ def test_i21_nodes_take_a_grace_from_its_variable(tmp_path):
 def test_up_names_the_variables_that_it_ignores(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("GARBAGETRUCK_STORAGE_DSN", "postgresql://ann:secret@localhost/backup")
     (tmp_path / "handlers.toml").write_text("broken, so that no node starts")
-    up(UpOptions(data_dir=tmp_path / "data", base_port=0, handlers=tmp_path / "handlers.toml"), new_cluster_id="c")
+    options = UpOptions(data_dir=tmp_path / "data", base_port=free_base_port(3), handlers=tmp_path / "handlers.toml")
+    up(options, new_cluster_id="c")
     told = capsys.readouterr().err
     assert "up: ignoring GARBAGETRUCK_STORAGE_DSN, because" in told
     assert "secret" not in told
