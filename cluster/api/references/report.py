@@ -20,6 +20,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api.references.surveys import build_survey_message
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import MemberRecord, MemberRole
+from garbagetruck.cluster.machine.records.operations import ApproveSurvey
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.references import read_summary
@@ -203,6 +204,7 @@ class PlaceReport:
         for place in {each.target: each for each in reversed(on_leader)}.values():  # A shared place is told once.
             if place.problem and place.target not in explained:
                 found.append(self._build_blocked_problem(self._leader_id, place))
+            found.extend(self._find_unfinished_upgrade(place))
             found.extend(_find_surprises(self._recorded[_identify(place)]))
         return found
 
@@ -257,6 +259,14 @@ class PlaceReport:
                 " by itself, once there is a leader, its store is known, and all nodes are upgraded"
             )
             yield PlaceProblem(place=place, reason=WarningReason.PLACE_NOT_RECORDED, text=text)
+
+    def _find_unfinished_upgrade(self, place: PlaceFacts) -> Iterator[PlaceProblem]:
+        if self._machine.check_feature_level([ApproveSurvey(0, "", "", place.target, 0, 0)]):
+            text = (
+                f"surveys of {_name_place(place)} begin only when the upgrade is finished; upgrade every node, and"
+                " remove node.feature_level (`garbagetruck docs upgrading`)"
+            )
+            yield PlaceProblem(place=place, reason=WarningReason.PLACE_BLOCKED, text=text)
 
     def _build_blocked_problem(self, node_id: str, place: PlaceFacts) -> PlaceProblem:
         return PlaceProblem(

@@ -157,7 +157,7 @@ class _DeclarationParser:
         for option, step in _REMOVED_OPTIONS.items():
             if isinstance(table, Mapping) and option in table:
                 accept = format_inline(PROGRAM, "handler", "accept", *argument_words(self.handler))
-                raise self._build_error(option, "is no longer an option", f"{step}; then run {accept}")
+                raise self._build_error(option, "is no longer an option", f"{step}; after the upgrade, run {accept}")
         try:
             return msgspec.convert(table, ReferenceOptions)
         except msgspec.ValidationError as error:

@@ -48,6 +48,14 @@ async def test_place_is_healthy_before_its_first_survey(api, rows):
     assert [(each.location, each.HasField("survey")) for each in status.places] == [("/photos/", False)]
 
 
+async def test_place_says_that_a_held_level_delays_its_surveys():
+    async with stand(level=13) as api:
+        declare(api)
+        status = await status_of(api)
+    assert "remove node.feature_level" in status.places[0].blocked_because
+    assert not status.healthy
+
+
 async def test_survey_is_told_although_no_node_reports_it(api, rows):
     """The nodes of the previous release know no surveys."""
     files = {each: 2**each for each in Standing if each not in (Standing.EXCESS, Standing.WANTED_BACK)}
