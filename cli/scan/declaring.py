@@ -11,6 +11,7 @@ Invariants:
 import os
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
@@ -77,6 +78,12 @@ def render_handlers(
         if suggestions.unnamed and database is last_naming:
             lines += _suggest_unnamed(suggestions.unnamed)
     return "\n".join(lines) + "\n"
+
+
+def list_unset_variables(text: str) -> list[str]:
+    """Return the variables from which a rendered file takes a database's address, and which are not exported."""
+    addresses = (each.get("dsn") for each in tomllib.loads(text)["handlers"].values())
+    return [each["env"] for each in addresses if isinstance(each, dict) and each["env"] not in os.environ]
 
 
 def _explain_missing_columns(look: FirstLook) -> SurveyError:

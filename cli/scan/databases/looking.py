@@ -25,7 +25,7 @@ from garbagetruck.survey.places.folder import FolderPlace
 from garbagetruck.survey.reading import check_rights
 from garbagetruck.survey.rules.columns import Text
 from garbagetruck.survey.rules.files import File, Files
-lazy from garbagetruck.cli.scan.declaring import render_handlers
+lazy from garbagetruck.cli.scan.declaring import list_unset_variables, render_handlers
 lazy from garbagetruck.survey.suggestions.suggesting import suggest
 
 FILES_PER_ADVANCE = 1_000
@@ -108,6 +108,6 @@ class DatabaseScan:
         except OSError as error:
             fail(f"{file} was not written: {error.strerror}; specify another path for --declare")
         print_note(f"Wrote {counted(len(look.columns), 'column')} to {file}. Read its comments before you use it.")
-        print_note(
-            f"Next: to have these files cleaned, run {format_inline(PROGRAM, 'up', *flag_words('--handlers', file))}."
-        )
+        steps = [f"export {each} with the database's address and password" for each in list_unset_variables(text)]
+        steps.append(f"run {format_inline(PROGRAM, 'up', *flag_words('--handlers', file))}")
+        print_note(f"Next: to have these files cleaned, {', and '.join(steps)}.")

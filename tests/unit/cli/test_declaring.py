@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import tomlkit
 
-from garbagetruck.cli.scan.declaring import render_handlers
+from garbagetruck.cli.scan.declaring import list_unset_variables, render_handlers
 from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.azure.options import read_azure_options
@@ -113,6 +113,7 @@ def test_password_stays_out_of_the_file(tmp_path, monkeypatch, address, is_in_va
     monkeypatch.setenv("SHOP_URL", address if is_in_variable else "")
     text = render(USED, [postgres()], tmp_path / "media", addresses=[address])
     assert read(text)["app"]["dsn"] == {"env": "SHOP_URL" if is_in_variable else "APP_DSN"}
+    assert list_unset_variables(text) == ([] if is_in_variable else ["APP_DSN"])
     assert "hunter2" not in text
     load_as_a_node(text, tmp_path, {"SHOP_URL": address})
 
