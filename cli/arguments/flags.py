@@ -217,7 +217,7 @@ class Invocation:
         typer.Option(metavar="UUID", description="An id for this change, so that repeating the command is harmless."),
     ] = ""
     yes: Annotated[
-        bool, typer.Option("--yes", "-y", description="Do not ask for confirmation. Required without a terminal.")
+        bool, typer.Option("--yes", "-y", description="Do not ask for confirmation. Scripts mostly need this.")
     ] = False
     limit: Annotated[
         int | None,

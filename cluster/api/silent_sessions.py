@@ -63,5 +63,6 @@ def _reason_to_keep_session(answers: Mapping[str, Sighting | None]) -> tuple[Spa
         return Spared.NODE_UNREACHABLE, f"may be connected to {nodes}, which did not answer"
     if nodes := nodes_that_answered(Sighting.RESTARTED):
         ago = format_duration(RECONNECT_MS)
-        return Spared.NODE_RESTARTED, f"may only have lost its stream when {nodes} restarted, less than {ago} ago"
+        cause = f"may only have lost its stream when {nodes} restarted, less than {ago} ago"
+        return Spared.NODE_RESTARTED, f"{cause}; try again when that time has passed"
     return None

@@ -39,7 +39,7 @@ _FATES = frozendict(
         Standing.EXCEPTED: "the option `except` of its place covers it, so it is never deleted",
         Standing.LINKED: "a symbolic link leads to it, or it is a file of the database, so it stays",
         Standing.KEPT: "no row names it, but it was kept, or no cleanup can name it, so it stays",
-        Standing.NEVER_NAMED: "no survey has seen a row name it, so it stays",
+        Standing.NEVER_NAMED: "no survey has seen a row name it since it was last written, so it stays",
         Standing.UNCONFIRMED: "no survey has seen a row name it, so it stays until a row names a newer file",
         Standing.WAITING: "no row names it, so it is due for deletion {when}, unless a row needs it by then",
         Standing.EXCESS: "no row names it, but more files have lost their rows than `rows_max` allows, so it waits for {approve}",
