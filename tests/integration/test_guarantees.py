@@ -69,7 +69,7 @@ TRIED_BY = {
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
     ("`keep()` and `hand_over` return",): "i21_file_survives_a_power_cut i21_tree_survives_a_power_cut",
-    ("A file stays as long",): (
+    ("A file stays as long", "It then goes only"): (
         "i19_file_goes_after_the_undo_window_of_its_last_row i19_every_row_has_its_file"
         " mention_at_the_end_spares_and_a_whole_window_follows_it i19_example_prints_what_its_page_shows"
     ),
@@ -121,6 +121,7 @@ TRIED_BY = {
         "i21_a_root_has_a_trash_with_a_floor_by_default i1_retry_after_a_failover_spares_a_restored_file"
     ),
     ("A block with `fallback=True` deletes",): "block_makes_no_call_and_deletes_its_thing",
+    ("Once `keep_as` has",): "i20_only_the_source_of_a_saved_copy_skips_the_trash",
     ("The cluster empties the",): (
         "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"
     ),
