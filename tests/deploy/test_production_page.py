@@ -124,7 +124,9 @@ def test_one_machine_grows_to_three_under_load(site):
         with replacing(site, "n1.example.com", among=3):
             site.destroy("n1")
             site.type("garbagetruck lease acquire clock --ttl 20s --token-file production/app.token")
-            until(lambda: "clock" not in site.type("garbagetruck lease list --resource clock -o json", quiet=True), 90)
+            until(
+                lambda: '"leases": []' in site.type("garbagetruck lease list --resource clock -o json", quiet=True), 90
+            )
             site.boot("n1")
             assert "only once" in site.refusal("sh production/send --bootstrap n1.example.com")
             site.type("touch production/n1.example.com/founder")  # as in an old copy
