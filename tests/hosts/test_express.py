@@ -126,4 +126,5 @@ async def test_i15_express_neither_loses_nor_leaves_a_folder(project, cluster, s
     assert Counter(statuses.values()) == {0: 4, "SIGKILL": 2}
     called, settled = ([each["pid"] for each in server.events(name)] for name in ("called", "settled"))
     assert all(called.count(pid) == settled.count(pid) for pid, status in statuses.items() if status == 0)
-    assert {Path(each["file"]).parents[1] for each in server.events("stuck", "kill")} == {cluster.files}
+    scratch_folders = [Path(each["file"]).parents[1] for each in server.events("stuck", "kill")]
+    assert {each.parent for each in scratch_folders} == {cluster.files}
