@@ -43,7 +43,7 @@ def blocks(plan: Plan) -> Table:
 
 
 def _compare(what: str, taken: Rounds, figure: Callable[[Rounds, str], Figure], name: str) -> Line:
-    """The ratio is taken within each round."""
+    """Return a row with our figure, the rival's, and their ratio, which is taken within each round."""
     ours, theirs = (figure(taken.where(target=each), name) for each in ("self", POSTGRES))
     return what, ours, theirs, (ours / theirs).ranged
 

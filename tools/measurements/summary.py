@@ -22,6 +22,8 @@ RIVALS = {
 
 @dataclass(frozen=True, slots=True)
 class Cell:
+    """The position of one figure in a table of the measurements."""
+
     row: str
     """How the first such row of its table begins."""
     column: int
@@ -34,6 +36,8 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Quote:
+    """One row of the README's figures."""
+
     words: str
     """What the README calls the row."""
     table: str
